@@ -1,4 +1,4 @@
-"""Notices for operators: which cleanups are held back, why, and which command resumes them.
+"""Notices for operators: which cleanups are held back and which command resumes them, and what runs short.
 
 Duty: one wording for `status` and the console.
 Invariants: it reads at most a few resources of each namespace. Each command is complete and quoted for a
@@ -12,18 +12,26 @@ from dataclasses import dataclass
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import format_bytes
+from garbagetruck.base.space import merged
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, LONG_MS, REFUSED_HOLD, ResourceState, Tombstone
 from garbagetruck.cluster.machine.queries import Queries
+from garbagetruck.cluster.status import NodeStatus
 
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
-"""The share of their budget at which `status` warns that the oldest keeps will be forgotten."""
+KEEPS_REACH_MS_MIN = 2 * DAY_MS
+"""From that share of their budget on, `status` warns if a full memory of keeps would reach back less than this."""
+FREE_SHARE_MIN = 0.1
+CLOCK_SPEED_MIN = 0.9
+"""The alerts in deploy/prometheus have the same thresholds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +68,7 @@ def held_back(
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
         yield Notice("handler_disabled", text, _list_of(handler), advice and f"garbagetruck {advice}", handler=handler)
     for handler, number in absent_workers:
-        text = (
-            f"the handler {handler} has no worker for {counted(number, 'cleanup')}; cleaning goes on when one connects"
-        )
+        text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
         yield Notice("no_worker", text, "garbagetruck handler list", handler=handler)
     yield from _unfinished(machine)
 
@@ -84,7 +90,7 @@ def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
 
 
 def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
-    """Warn if keeps are not all remembered, with the command to run. A budget of 0 is an operator's choice."""
+    """Warn if keeps are not remembered, or not for long, with the command to run. A budget of 0 is a choice."""
     facts = machine.keeps()
     if not facts.budget_is_set and machine.level_to_adopt is None:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
@@ -94,13 +100,46 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
         else:
             yield f"{risk}; that needs version 0.3 on every member", ""
     elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
-        mib_max = facts.bytes_max >> 20
-        state = f"is {min(facts.bytes / facts.bytes_max, 1):.0%} full, and then forgets the oldest"
+        mib_max, share = facts.bytes_max >> 20, min(facts.bytes / facts.bytes_max, 1)
+        reach_ms = max(0, clock_ms - facts.since_ms)
+        if reach_ms / share >= KEEPS_REACH_MS_MIN:
+            return
+        state = f"is {share:.0%} full, and at this rate will cover only {format_remaining(int(reach_ms / share))}"
         if facts.forgotten:
-            reach = format_remaining(max(0, clock_ms - facts.since_ms))
+            reach = format_remaining(reach_ms)
             state = f"has forgotten {counted(facts.forgotten, 'keep')}, and is complete only for the last {reach}"
+        risk = f"it should cover {format_remaining(KEEPS_REACH_MS_MIN)}, or a retried job can get a kept thing deleted"
         advice = f"{SET_KEEPS} {2 * mib_max}"
-        yield f"the memory of keeps ({mib_max} MiB) {state}; raise it with `garbagetruck {advice}`", advice
+        yield f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`", advice
+
+
+def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
+    """Warn of full stores and failing purges. A store that its floor keeps from filling up is in its normal state."""
+    reports = [(status.node_id, space) for status in heard for space in status.spaces]
+    for title, space in merged(reports):
+        free, floor, trash = space.free_bytes, space.floor_bytes, space.trash_bytes
+        is_purged_in_time = 0 < floor <= 2 * free
+        room = free + (trash or 0) if is_purged_in_time else free
+        left = f"{title} has {format_bytes(free)} of {format_bytes(space.total_bytes)} free"
+        remedy = "free some space, or enlarge its disk"
+        if trash is not None and free + trash < floor:
+            yield f"{left}, and purging its trash cannot bring it back to its floor of {format_bytes(floor)}; {remedy}"
+        elif room < space.total_bytes * FREE_SHARE_MIN:
+            purge = (
+                f"erase the {format_bytes(trash)} in its trash (`garbagetruck trash purge --help`), " if trash else ""
+            )
+            yield f"{left}, so it is nearly full; {purge}{remedy}"
+    for title, space in merged(each for each in reports if each[1].purge_problem):
+        yield f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
+
+
+def clock_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
+    for each in heard:
+        if each.clock_speed < CLOCK_SPEED_MIN:
+            yield (
+                f"cluster time runs at {each.clock_speed:.0%} of real time, so leases expire late and cleanups start late;"
+                f" check the load and the disk of the leader, {each.node_id}, and the network between the nodes"
+            )
 
 
 def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -110,7 +149,7 @@ def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         yield Notice("paused", text, f"{LIST} -A", f"{RESUME} -A")
     left_ms = machine.quarantine_left_ms
     if left_ms is not None:
-        text = "the cluster was restored, and waits for holders that it may not know of"
+        text = "the cluster was restored, so cleanups wait for holders that the backup may lack"
         ends_ms = 0 if machine.cleanups_paused else machine.clock_ms + left_ms
         ends = _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
         yield Notice("restored", text + ends, f"{LIST} -A", ends_ms=ends_ms)
@@ -127,7 +166,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         ends_ms = machine.fleet_brake_ends_ms if fleet.engaged else fleet.cleanups_not_before_ms
         state = f"is engaged: {fleet.reason}" if fleet.engaged else released
         if fleet.engaged and ends_ms:
-            state += "; what lost a lease by expiry waits, for its namespace's limit at most"
+            state += "; cleanups after expired leases are paused, for up to each namespace's limit"
         text = f"the brake of the whole fleet {state}{_ends(ends_ms, clock_ms)}"
         go_on = f"{RESUME} -A --release-brake" if fleet.engaged else ""
         yield Notice("fleet_brake", text, f"{LIST} -A", go_on, ends_ms=ends_ms)
@@ -136,7 +175,9 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             ends_ms = machine.brake_ends_ms(each) if each.brake_engaged else each.cleanups_not_before_ms
             state = f"is engaged: {sentences.read_brake_reason(each.brake_reason)}" if each.brake_engaged else released
             if each.brake_engaged and ends_ms:
-                state += f"; what lost a lease by expiry waits, for {format_remaining(each.brake_wait_ms_max)} at most"
+                state += (
+                    f"; cleanups after expired leases are paused for up to {format_remaining(each.brake_wait_ms_max)}"
+                )
             text = f"the brake of namespace {each.name} {state}{_ends(ends_ms, clock_ms)}"
             go_on = f"{RESUME} -n {each.name} --release-brake" if each.brake_engaged else ""
             yield Notice("brake", text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms)
@@ -156,8 +197,8 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
         usage = machine.usage(name)
         if number := usage.refused_holds:
             text = (
-                f"namespace {name} keeps {counted(number, 'resource')} whose holders were refused; remove "
-                f"{REFUSED_HOLD} once they have leased again what they use; a resource with the hold "
+                f"namespace {name} keeps {counted(number, 'resource')} whose holders were refused; remove the hold "
+                f"{REFUSED_HOLD} once the holders have their leases back; a resource with the hold "
                 f"{KEEP_REFUSED_HOLD} was meant to be permanent"
             )
             look, go_on = (
@@ -181,10 +222,10 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
 
 
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
-    advice, flag = "first do what the errors say", "--all"
+    advice, flag = "fix the errors, then retry", "--all"
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
     if any(sentences.read_target_moved(each.last_error) for each in oldest):  # a plain retry would fail again
-        advice, flag = "a target has moved, so first check that its data moved with it", "--retarget"
+        advice, flag = "a target has moved; check that its data moved too, then retry", "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
     go_on = f"garbagetruck cleanup retry -n {name} {flag}"
     return Notice("dead_letter", text, f"{LIST} -n {name} --state dead_letter", go_on, name)

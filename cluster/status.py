@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.model import StoreRecord
 
@@ -106,6 +107,11 @@ class NodeStatus:
     """On the leader: that the history lags, or has a recent gap, as sentences."""
     stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
     """(handler, the stores that it sees) for each handler; none for one that cannot reach them."""
+    not_ready: tuple[str, ...] = ()
+    """Why this node is not ready to answer clients, as sentences; empty when it is."""
+    spaces: tuple[Space, ...] = ()
+    clock_speed: float = 1.0
+    """On the leader: cluster time as a share of real time, lately. 1 until that is measured."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()
@@ -124,8 +130,6 @@ class NodeStatus:
     """The last index at which this node's digest matched one that another node noted; 0 before the first."""
     digest_differences: int = 0
     """How often this node saw, or received a report of, a differing digest."""
-    not_ready: tuple[str, ...] = ()
-    """Why this node is not ready to answer clients, as sentences; empty when it is."""
     archive: ArchiveFacts | None = None
     """None without a storage."""
     history: HistoryFacts | None = None

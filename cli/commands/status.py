@@ -10,7 +10,9 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import format_bytes, printable
+from garbagetruck.base.quorum import quorum_of
+from garbagetruck.base.space import merged
 from garbagetruck.base.units import MIB
 from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command
 from garbagetruck.cli.calling import call
@@ -18,11 +20,12 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import command_text, completed
 from garbagetruck.cli.output.render import Column, local_time, note, print_line, print_one, print_rows, say
-from garbagetruck.client import Event, Truck
+from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
 """Further notices appear only in the JSON."""
 UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "not yet"))
+REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
 COLUMNS = (
     Column("NODE", "id"),
     Column("ROLE"),
@@ -45,13 +48,18 @@ ACCESS_COLUMNS = (Column("ACCESS", lambda node: node["access"] and node["access"
 app = typer.Typer()
 
 
-@command(app, "status", examples=["garbagetruck status", "garbagetruck status --strict", "garbagetruck status -o json"])
+@command(
+    app, "status", examples=[f"garbagetruck status{each}" for each in ("", " --strict", " --safe-to-stop", " -o json")]
+)
 def status(
     invocation: Invocation,
     strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 also while cleanups are held back.")] = False,
+    safe_to_stop: Annotated[
+        bool, typer.Option("--safe-to-stop", help="Exit with 0 if any one node may be stopped now, healthy or not.")
+    ] = False,
 ) -> None:
     """Show the cluster at a glance, and what is held back. Exit code 0: healthy, 1: degraded, 3: unreachable."""
-    found = call(invocation, lambda truck: truck.status())
+    found = call(invocation, _with_quorum if safe_to_stop else Truck.status)
     shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
         _complete_commands(notice, invocation)
@@ -61,12 +69,29 @@ def status(
         has_access = any(node["access"] for node in shown["nodes"])
         if invocation.output is not Output.NAME:
             access = _access(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
-            say("\n".join(map(printable, (*_summary(shown), *access))))
+            say("\n".join(map(printable, (*_summary(shown), *_room(found), *access))))
         print_rows(invocation.output, shown["nodes"], (*COLUMNS, *(ACCESS_COLUMNS if has_access else ())), "id")
     for warning in shown["warnings"]:
         note(f"Warning: {completed(invocation, warning, found.warning_advice.get(warning, ''))}")
     fails = not shown["healthy"] or (strict and _causes(shown["cleanup"]))
+    if safe_to_stop:
+        fails = not shown["quorum"]["safe_to_stop"]
     raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)
+
+
+async def _with_quorum(truck: Truck) -> ClusterStatus:
+    """The status, with a quorum even from a node before version 0.4. Only its warnings tell who lacks a leader."""
+    found = await truck.status()
+    if found.quorum:
+        return found
+    serving = {
+        each.id: each
+        for each in found.nodes
+        if each.role == ("leader" if each.id == found.leader_id else "follower")
+        and f"{each.id} knows no leader" not in found.warnings
+    }
+    roles = {each.id: each.role for each in await truck.members(stale=True)}
+    return replace(found, quorum=quorum_of(roles, serving, found.leader_id))
 
 
 def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
@@ -98,7 +123,8 @@ def _headline(shown: shapes.Fields) -> str:
     health = "healthy" if shown["healthy"] else "degraded"
     if causes := _causes(shown["cleanup"]):
         held = f"cleanups are held back ({', '.join(causes)})"
-        health = f"{held}, all nodes are up" if shown["healthy"] else f"degraded, {held}"
+        up = "its only node is up" if len(shown["nodes"]) == 1 else "all nodes are up"
+        health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
     return f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
 
 
@@ -115,7 +141,28 @@ def _summary(shown: shapes.Fields) -> Iterator[str]:
         kept = f", {cleanup['kept']} kept" if cleanup["kept"] else ""
         trashed = f" ({cleanup['trashed']} into a trash)" if cleanup["trashed"] else ""
         yield f"so far: {cleanup['deleted']} deleted{trashed}, {cleanup['already_gone']} already gone{kept}"
+    if removed := cleanup["removed"]:
+        deleted, moved, unknown = (sum(each[key] for each in removed) for key in REMOVED)
+        sizes = f"{format_bytes(deleted)} freed" + (f", {format_bytes(moved)} moved into a trash" if moved else "")
+        yield f"removed: {sizes}" + (f", {counted(unknown, 'cleanup')} of unknown size" if unknown else "")
     yield f"keeps: {_memory(shown['keeps'])}"
+
+
+def _room(found: ClusterStatus) -> Iterator[str]:
+    """How much space is left in each store, and how many voters may fail."""
+    for title, space in merged((node.id, each) for node in found.nodes if node.reachable for each in node.spaces):
+        size = "not measured yet" if space.trash_bytes is None else format_bytes(space.trash_bytes)
+        parts = (
+            f"{format_bytes(space.free_bytes)} of {format_bytes(space.total_bytes)} free",
+            f"floor {format_bytes(space.floor_bytes)}" if space.floor_bytes else "",
+            f"{counted(space.trash_entries, 'thing')} in the trash ({size})" if space.trash_entries else "",
+            counted(space.purges_failed, "failed purge") if space.purges_failed else "",
+        )
+        yield f"{title}: {', '.join(filter(None, parts))}"
+    if quorum := found.quorum:
+        tolerated = counted(quorum.failures_tolerated, "failure")
+        verdict = "safe to stop one" if quorum.safe_to_stop else f"not safe to stop one: {quorum.unsafe_because}"
+        yield f"voters: {quorum.voters_ready} of {quorum.voters} ready, {tolerated} tolerated; {verdict}"
 
 
 def _memory(keeps: shapes.Fields) -> str:

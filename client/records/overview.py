@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from garbagetruck.base.quorum import Quorum
+from garbagetruck.base.space import Space
 from garbagetruck.client.records import CleanupOutcome
 
 
@@ -180,6 +182,7 @@ class NodeStatus:
     """Like the two below, it is 0 if the node did not report it, as before version 0.3."""
     memory_bytes: int = 0
     memory_limit_bytes: int = 0
+    spaces: tuple[Space, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,6 +234,19 @@ class Notice:
 
 
 @dataclass(frozen=True, slots=True)
+class Removed:
+    """The bytes that one handler has removed in one namespace. A row without names sums those that are not listed."""
+
+    namespace: str
+    handler: str
+    deleted_bytes: int
+    trashed_bytes: int
+    """Moved into a trash. They are freed only when it is purged."""
+    unknown_sizes: int
+    """How many cleanups removed something of unknown size."""
+
+
+@dataclass(frozen=True, slots=True)
 class CleanupStatus:
     """Cleanups of the whole cluster."""
 
@@ -267,6 +283,7 @@ class CleanupStatus:
     """Orphans that are not cleaned because their target contains something that was kept."""
     trashed: int = 0
     """A running total of the cleanups that moved their target into a trash. `deleted` includes them."""
+    removed: tuple[Removed, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +345,8 @@ class ClusterStatus:
     """How old the counts may be, in milliseconds of real time; above 0 when there is no leader."""
     keeps: KeepStatus = KeepStatus()
     warning_advice: Mapping[str, str] = field(default_factory=dict)
+    quorum: Quorum | None = None
+    """None from a node before version 0.4."""
 
 
 class MemberRole(StrEnum):

@@ -5,6 +5,7 @@ from dataclasses import asdict
 from itertools import islice
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, quorum_of
 from garbagetruck.base.units import DAY_MS, MIB
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
@@ -16,7 +17,7 @@ from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, MemberRecord
+from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, MemberRecord, Removed
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2
 
@@ -25,8 +26,6 @@ ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
     NodeRole.FOLLOWER: cluster_pb2.NODE_ROLE_FOLLOWER,
     NodeRole.CANDIDATE: cluster_pb2.NODE_ROLE_CANDIDATE,
 }
-LAG_ENTRIES_MAX = 1_000
-"""The status warns of a node whose applied index is further than this behind the highest commit index."""
 EXPIRY_NOTICE_MS = 30 * DAY_MS
 EXPIRY_URGENT_MS = 7 * DAY_MS
 NOTICES_MAX = 250
@@ -58,15 +57,19 @@ def cluster_status(
         warnings=warnings,
         warning_advice={warning: advice for warning, advice in (disabled | differences | keeps).items() if advice},
         feature_level=view.machine.feature_level,
+        quorum=message_of(cluster_pb2.Quorum, _quorum(members, heard, where.leader_id)),
     )
     add_counts(status, view.machine, view.clock_ms)
     add_notices(status.cleanup, view, heard.get(where.leader_id), report, call.rights.sight)
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
+    add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
     status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     status.warnings.extend(handler_warnings(heard.values()))
     status.warnings.extend(report.second_names())
     status.warnings.extend(removal_warnings(heard.values()))
     status.warnings.extend(keeps)
+    status.warnings.extend(notices.space_warnings(heard.values()))
+    status.warnings.extend(notices.clock_warnings(heard.values()))
     status.warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
@@ -86,6 +89,7 @@ def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
         found.extend(kept)
     del cleanup.breakers[:], cleanup.unknown_handlers[:]
     for node in status.nodes:
+        del node.spaces[:]
         if node.HasField("access"):
             own = [each for each in node.access.refusals if each.grant == grant.name]
             node.access.CopyFrom(access_pb2.AccessStatus(mode=node.access.mode, refusals=own))
@@ -106,7 +110,20 @@ def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus 
         digest=digest_bytes(known.digest),
         feature_level=member.feature_level,
         access=None if known.access is None else access_message(known.access),
+        spaces=[message_of(cluster_pb2.Space, each) for each in known.spaces],
     )
+
+
+def _quorum(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> Quorum:
+    """A node that answers does not count while it shuts down, or lacks the leader or a Raft connection with it."""
+    apart = {name for each in heard.values() for name in each.voters_apart}
+    serving = {
+        name: each
+        for name, each in heard.items()
+        if each.role is (NodeRole.LEADER if name == leader_id else NodeRole.FOLLOWER)
+        and not (each.not_ready or each.leader_id == "" or name in apart)
+    }
+    return quorum_of({each.id: each.role for each in members}, serving, leader_id)
 
 
 def access_message(facts: AccessFacts) -> access_pb2.AccessStatus:
@@ -281,6 +298,15 @@ def add_notices(
     ):
         for each in islice(found, NOTICES_MAX):
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
+
+
+def add_removed(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> None:
+    """Add the largest rows, and one without names for the rest, so that the sum stays right."""
+    ranked = sorted(rows, key=lambda each: each.deleted_bytes + each.trashed_bytes, reverse=True)
+    status.removed.extend(message_of(cluster_pb2.Removed, each) for each in ranked[:NOTICES_MAX])
+    if rest := ranked[NOTICES_MAX:]:
+        counts = "deleted_bytes", "trashed_bytes", "unknown_sizes"
+        status.removed.add(**{name: min(sum(getattr(each, name) for each in rest), 2**63 - 1) for name in counts})
 
 
 def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:

@@ -13,12 +13,17 @@ Must not know: what a handler does.
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
+from itertools import islice
 from pathlib import Path
 
+import msgspec
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.space import Space
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.registry import (
@@ -54,6 +59,10 @@ from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import Leadership
+
+SPACES_MAX = 100
+SPACE_CHARACTERS_MAX = 300
+"""A node reports this many stores at most, and cuts their texts, so that a status always fits into one message."""
 
 _log = structlog.get_logger(__name__)
 
@@ -123,6 +132,19 @@ class RegistryResolver(CleanupResolver):
             with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):
                 return await registered.handler.observe(parameters) != ABSENT
         return None
+
+
+def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
+    """How full the handlers' stores are, each once. A report that makes no sense is left out."""
+    found: dict[tuple[str, str], Space] = {}
+    for registered in registry.handlers:
+        with suppress(Exception):  # plug-in code; a status must not fail with it
+            for told in map(asdict, islice(registered.handler.list_space(), SPACES_MAX)):
+                texts = {key: printable(told[key])[:SPACE_CHARACTERS_MAX] for key in ("store", "purge_problem")}
+                space = msgspec.convert(told | texts | {"handler": registered.settings.name}, Space)
+                if space.total_bytes and all(0 <= each < 2**63 for each in told.values() if isinstance(each, int)):
+                    found[space.handler, space.store] = space
+    return tuple(found.values())[:SPACES_MAX]
 
 
 def registry_of(

@@ -26,7 +26,7 @@ from garbagetruck.cluster.backup.archiving.history_reader import HistoryReader
 from garbagetruck.cluster.backup.archiving.recorder import GAP_WAIT_S, Recorder
 from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, SnapshotFiles, StorageService
 from garbagetruck.cluster.backup.storage_setup import described
-from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of
+from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of, spaces_of
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
@@ -41,7 +41,7 @@ from garbagetruck.cluster.members.address_book import MemberAddresses
 from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, known_places, members_at
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment, MembershipDriver, SettingsMemberCheck
-from garbagetruck.cluster.node.health import Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
+from garbagetruck.cluster.node.health import ClockWatch, Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
 from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.world import World, id_source
 from garbagetruck.cluster.observe.metrics import NodeMetrics
@@ -50,6 +50,7 @@ from garbagetruck.cluster.raft.settings import Identity, RaftMember
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 from garbagetruck.cluster.raft.storage import Storage as Folder
 from garbagetruck.cluster.replication.applier import Applier
+from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
 from garbagetruck.cluster.replication.digests import NOTED_AFTER_ENTRIES, DigestWatch
 from garbagetruck.cluster.replication.leadership import BackgroundProposal, LeaderDefaults, Leadership
@@ -222,6 +223,9 @@ class NodeParts:
         core.leadership.observe(LeadershipLogger(), self.executor, self.membership)
         first = (core.digests, core.leadership, core.defaults, self.ledger)
         core.applier.listen(*first, core.metrics.log, core.enrolment, core.directory, self.membership, self.memory)
+        self.clock_watch = ClockWatch(core.leadership, world.clocks.monotonic_ns)
+        if world.make_clock is ClusterClock:  # the clock of a test cluster does not follow real time
+            core.applier.listen(self.clock_watch)
 
     def status(self) -> NodeStatus:
         """This node's status, from memory. It lacks the digest, whose cost grows with the number of holders."""
@@ -259,6 +263,8 @@ class NodeParts:
             memory_limit_bytes=self.memory.limit_bytes,
             disk_free_bytes=core.log.free_bytes,
             history_warnings=tuple(recorder.warnings()) if leading and recorder is not None else (),
+            spaces=spaces_of(self.world.handlers),
+            clock_speed=self.clock_watch.speed,
             cluster_id=self.identity.cluster_id,
             last_index=log.last_index,
             operations_waiting=core.queue.waiting_operations,

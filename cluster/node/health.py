@@ -1,31 +1,35 @@
-"""A node's health: its readiness, its status for the API and the peers, and warnings of a lost majority.
+"""A node's health: its readiness, its status for the API and the peers, its clock's speed, and a lost majority.
 
 Everything here only reads the node's state, from memory.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.quorum import LAG_ENTRIES_MAX
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.gateway import PeerStatus
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.members.membership import Enrolment
 from garbagetruck.cluster.raft.log import LogStatus, ReplicatedLog
-from garbagetruck.cluster.replication.applier import Applier
-from garbagetruck.cluster.replication.leadership import LeadershipObserver
+from garbagetruck.cluster.replication.applier import Applier, ApplyListener
+from garbagetruck.cluster.replication.leadership import Leadership, LeadershipObserver
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
 from garbagetruck.cluster.status import NodeStatus
 
-LAG_ENTRIES_MAX = 1_000
-"""How far a ready node's machine may be behind the commit index it knows."""
 HANDLERS_MAX = 100
 """A status that is sent lists at most this many handlers of each kind."""
+CLOCK_SPAN_MS = 5_000
+CLOCK_SPANS = 7
 
 _log = structlog.get_logger(__name__)
 
@@ -96,6 +100,36 @@ class NodeStatusBoard(PeerStatus):
     @override
     async def ask(self, member: MemberRecord) -> NodeStatus:
         return self.own() if member.id == self.node_id else (await self.peers.ask_status(member.id)).status(member.id)
+
+
+class ClockWatch(ApplyListener):
+    """Compares cluster time with real time while this node leads.
+
+    `speed` is the median of the latest spans. An outage stops the clock by design (I7), and does not count: nothing is
+    applied meanwhile, so it falls into one span.
+    """
+
+    def __init__(self, leadership: Leadership, monotonic_ns: Callable[[], int]) -> None:
+        self._leadership = leadership
+        self._monotonic_ns = monotonic_ns
+        self._epoch = 0
+        self._readings: deque[tuple[int, int]] = deque(maxlen=CLOCK_SPANS + 1)
+        """(real time, cluster time), in milliseconds."""
+
+    @override
+    def on_progress(self) -> None:
+        if self._epoch != self._leadership.epoch:
+            self._epoch = self._leadership.epoch
+            self._readings.clear()
+        now_ms = self._monotonic_ns() // NS_PER_MS
+        if not self._readings or now_ms - self._readings[-1][0] >= CLOCK_SPAN_MS:
+            self._readings.append((now_ms, self._leadership.clock_ms()))
+
+    @property
+    def speed(self) -> float:
+        if not self._leadership.leading or len(self._readings) <= CLOCK_SPANS:
+            return 1.0
+        return median((end[1] - start[1]) / (end[0] - start[0]) for start, end in pairwise(self._readings))
 
 
 # -- Warning of a lost majority ----------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 The tables of docs/metrics.md are generated from the help texts. Names that end as etcd's mean the same.
 
 Invariants: names follow Prometheus's conventions (base units, `_total`). Every label has a bounded set of values, so no
-id, namespace or resource is one. Nothing here blocks or raises.
+id, holder or resource is one. Nothing here blocks or raises.
 
 The callers declare the interfaces that are implemented here: `CallObserver`, `CleanupMeter` and `ApplyListener`.
 """
@@ -96,6 +96,11 @@ def _of_log(status: NodeStatus) -> Iterable[Metric]:
         "cluster_clock_seconds",
         "Cluster time. Its rate is 1, and falls while no renewal could be accepted.",
         status.clock_ms / MS_PER_S,
+    )
+    yield _gauge(
+        "cluster_clock_speed_ratio",
+        "On the leader: cluster time as a share of real time in the last 35 seconds, outages apart. Elsewhere 1.",
+        status.clock_speed,
     )
 
 
@@ -224,6 +229,40 @@ def _of_outcomes(machine: Machine) -> Iterable[Metric]:
         "Namespaces in which most of the last 50 cleanups, and at least 3, found nothing to delete.",
         sum(machine.cleaned(each.name).mostly_finds_nothing for each in machine.namespaces()),
     )
+
+
+def _of_removed(machine: Machine) -> Iterable[Metric]:
+    for name, field, documentation in (
+        ("cleanup_deleted_bytes", "deleted_bytes", "Bytes that cleanups deleted for good"),
+        ("cleanup_trashed_bytes", "trashed_bytes", "Bytes that cleanups moved into a trash, and so did not free"),
+        ("cleanups_of_unknown_size", "unknown_sizes", "Cleanups that removed something of unknown size"),
+    ):
+        family = CounterMetricFamily(
+            f"garbagetruck_{name}", f"{documentation}, by namespace and handler.", labels=("namespace", "handler")
+        )
+        for each in machine.removed():
+            family.add_metric((each.namespace, each.handler), getattr(each, field))
+        yield family
+
+
+def _of_spaces(status: NodeStatus) -> Iterable[Metric]:
+    gauge, counter = GaugeMetricFamily, CounterMetricFamily
+    for kind, name, field, documentation in (
+        (gauge, "store_free_bytes", "free_bytes", "The free space of a store's disk"),
+        (gauge, "store_size_bytes", "total_bytes", "The size of a store's disk"),
+        (gauge, "store_floor_bytes", "floor_bytes", "The free space below which the trash is purged early (0: never)"),
+        (gauge, "trash_entries", "trash_entries", "Things in the trash"),
+        (gauge, "trash_bytes", "trash_bytes", "The size of the trash, once it is measured"),
+        (gauge, "trash_purge_failing", "purge_problem", "Whether this node's latest purge had a failure"),
+        (counter, "trash_purged_bytes", "purged_bytes", "Bytes that this node has freed by purging"),
+        (counter, "trash_purged_early", "purged_early", "Things that this node has purged early, for the floor"),
+        (counter, "trash_purges_failed", "purges_failed", "Purges that failed on this node"),
+    ):
+        family = kind(f"garbagetruck_{name}", f"{documentation}, by handler and store.", labels=("handler", "store"))
+        for each in status.spaces:
+            if (value := getattr(each, field)) is not None:
+                family.add_metric((each.handler, each.store), bool(value) if isinstance(value, str) else value)
+        yield family
 
 
 def _of_keeps(machine: Machine) -> Iterable[Metric]:
@@ -578,10 +617,11 @@ class NodeMetrics(Collector):
         """All metrics, by their section of the manual."""
         status, machine, counted = self._status(), self._machine, self._counted
         return {
-            "state": chain(_of_state(status, machine), _of_outcomes(machine)),
+            "state": chain(_of_state(status, machine), _of_outcomes(machine), _of_removed(machine)),
             "keeps": _of_keeps(machine),
             "cleanups": counted["cleanups"].collect(),
             "handlers": _of_handlers(status),
+            "space": _of_spaces(status),
             "node": chain(_of_node(status), _of_log(status), counted["log"].collect()),
             "archive": () if status.archive is None else _of_archive(status.archive),
             "history": () if status.history is None else _of_history(status.history),

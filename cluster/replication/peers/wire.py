@@ -13,6 +13,7 @@ from typing import Self
 
 import msgspec
 
+from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.errors import OPERATING_ERRORS
@@ -199,6 +200,9 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     disk_free_bytes: int = 0
     history_warnings: tuple[str, ...] = ()
     stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
+    not_ready: tuple[str, ...] = ()
+    spaces: tuple[Space, ...] = ()
+    clock_speed: float = 1.0
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

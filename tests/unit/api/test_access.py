@@ -2,11 +2,13 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
+from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.grants import Mode, token_proof
 from garbagetruck.cluster.access.guard import Credentials
 from garbagetruck.cluster.api.call import ApiLimits
@@ -14,7 +16,7 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.server import credentials_of
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec
+from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec, Removed
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
 from tests.support.waiting import eventually
@@ -163,6 +165,19 @@ async def test_status_hides_resources_outside_grant(api, monkeypatch):
     monkeypatch.setattr(type(api.gateway.machine), "cleaned", lambda *_: found_nothing)
     assert "secret" in str(await api.root("GetStatus"))
     assert "secret" not in str(await api.resizer("GetStatus"))
+
+
+async def test_status_hides_others_bytes_and_all_stores(api, monkeypatch):
+    rows = Removed("default", "file", 1), Removed("secret", "file", 2)
+    monkeypatch.setattr(type(api.gateway.machine), "removed", lambda _: rows)
+    statuses = api.peers.statuses
+    statuses["n1"] = replace(statuses["n1"], spaces=(Space("file", "secret", 1, 100),))
+    api.regrant(RESIZER + OTHERS + grant("tenant", "viewer", ["default"]))
+    assert str(await api.root("GetStatus")).count("secret") == 3
+    for caller, removed in (api.resizer, []), (Caller(api.channel, "tenant"), [1]):
+        status = (await caller("GetStatus")).status
+        assert "secret" not in str(status)
+        assert [each.deleted_bytes for each in status.cleanup.removed] == removed
 
 
 async def test_status_hides_advice_of_hidden_warnings(api, monkeypatch):

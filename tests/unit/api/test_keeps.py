@@ -147,11 +147,23 @@ async def test_status_warns_as_keep_budget_fills(api, monkeypatch):
         status = await status_of(api)
         warnings.append("".join(status.warnings))
     assert warnings[:3] == ["", "", ""]
-    assert "is 76% full" in warnings[3]
+    assert "is 76% full, and at this rate will cover only 5m" in warnings[3]
     assert "has forgotten 1 keep, and is complete only for the last 5m" in warnings[5]
     assert warnings[5].endswith("`garbagetruck namespace limits --keeps-mib-max 2`")
     assert status.healthy
     assert (status.keeps.count, status.keeps.forgotten, status.bounds.keeps_mib_max) == (5, 1, 1)
+
+
+async def test_full_memory_with_long_reach_is_normal(api, monkeypatch):
+    monkeypatch.setattr(keep_table, "KEEP_WEIGHT", 200_000)
+    monkeypatch.setattr(keep_table, "KEEPS_PER_BLOCK_MAX", 1)
+    await api.cluster.SetLimits(cluster_pb2.SetLimitsRequest(keeps_mib_max=1))
+    for number in range(8):
+        await use(api, f"r{number}", f"a{number}", keep=True)
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 11 * 3_600_000)
+        status = await status_of(api)
+        assert not status.warnings
+    assert status.keeps.forgotten == 3
 
 
 @pytest.mark.parametrize("feature_level", [7])

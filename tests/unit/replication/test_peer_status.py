@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import msgspec
 
+from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.replication.peers.wire import StatusResponse
 from garbagetruck.cluster.status import NodeRole, NodeStatus
@@ -27,6 +28,9 @@ STATUS = NodeStatus(
     disabled_handlers=(("file", "no disk"),),
     memory_low=True,
     history_warnings=("h",),
+    not_ready=("n",),
+    spaces=(Space("file", "uploads", 1, 2), Space("file", "other", 1, 2, 3, 4, 5, 6, 7, 8, "p")),
+    clock_speed=0.5,
     access=AccessFacts("observe", "d", "p", (("grant", "method", 1, 2),), (("raft.tls_certificate", 3),), "t"),
 )
 FIRST_RELEASE = msgspec.msgpack.encode(
@@ -48,7 +52,14 @@ def test_status_round_trips() -> None:
 
 def test_the_status_of_the_first_release_is_read() -> None:
     assert received(FIRST_RELEASE) == replace(
-        STATUS, disabled_handlers=(), memory_low=False, access=None, history_warnings=()
+        STATUS,
+        disabled_handlers=(),
+        memory_low=False,
+        access=None,
+        history_warnings=(),
+        not_ready=(),
+        spaces=(),
+        clock_speed=1.0,
     )
 
 

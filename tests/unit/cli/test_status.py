@@ -1,0 +1,163 @@
+"""What `status` tells of the quorum, of free space, of removed bytes and of the clock, over a real server."""
+
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from garbagetruck.base.space import Space
+from garbagetruck.base.units import MIB
+from garbagetruck.cluster.api import cluster
+from garbagetruck.cluster.machine.model import MemberRole, Removed
+from garbagetruck.cluster.status import NodeRole
+from tests.unit.cli.running import fields, output_of
+
+ROOT = Space("file", "uploads", 50 * MIB, 100 * MIB, trash_bytes=0)
+
+
+def report(api, *nodes, **changes):
+    for node in nodes:
+        api.peers.statuses[node] = replace(api.peers.statuses[node], **changes)
+
+
+def members(api, monkeypatch, *roles):
+    """The members are n1, n2 and so on. All of them answer."""
+    first = api.gateway.machine.members()[0]
+    records = tuple(
+        structs.replace(first, id=f"n{number}", role=MemberRole(each)) for number, each in enumerate(roles, 1)
+    )
+    monkeypatch.setattr(type(api.gateway.machine), "members", lambda _: records)
+    for each in records:
+        api.peers.statuses.setdefault(each.id, replace(api.peers.statuses["n2"], node_id=each.id))
+
+
+# -- The quorum --------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["current", "without a quorum"])
+def _any_version(request, monkeypatch):
+    def without_quorum(*arguments, build=cluster.cluster_status):
+        status = build(*arguments)
+        status.ClearField("quorum")
+        return status
+
+    if request.param != "current":
+        monkeypatch.setattr(cluster, "cluster_status", without_quorum)
+
+
+@pytest.mark.usefixtures("_any_version")
+async def test_safe_to_stop_ignores_the_storage(api):
+    report(api, "n1", archive_waits="PostgreSQL does not answer")
+    await output_of(api, "status", 1)
+    assert "3 of 3 ready, 1 failure tolerated; safe to stop one" in await output_of(api, "status --safe-to-stop")
+
+
+@pytest.mark.usefixtures("_any_version")
+@pytest.mark.parametrize(
+    ("node", "changes"),
+    [
+        ("n3", {"leader_id": ""}),
+        ("n3", {"term": 0}),
+        ("n3", {"role": NodeRole.CANDIDATE}),
+        ("n3", {"clock_ms": -60_000}),
+        ("n3", {"applied_index": 0}),
+    ],
+)
+async def test_a_node_that_answers_may_not_be_ready(api, node, changes):
+    report(api, "n1", "n2", "n3", commit_index=2_000, applied_index=2_000)
+    report(api, node, **changes)
+    assert "0 failures tolerated; not safe to stop one: wait until n3 is" in await output_of(
+        api, "status --safe-to-stop", 1
+    )
+
+
+@pytest.mark.parametrize(
+    ("node", "changes", "because"),
+    [
+        ("n3", {"not_ready": ("the node is shutting down",)}, "wait until n3"),
+        ("n1", {"voters_apart": ("n3",)}, "wait until n3"),
+        ("n1", {"role": NodeRole.FOLLOWER}, "no leader is ready"),
+    ],
+)
+async def test_unsafe_while_a_node_stops_or_is_cut_off(api, node, changes, because):
+    report(api, node, **changes)
+    assert because in await output_of(api, "status --safe-to-stop", 1)
+
+
+@pytest.mark.usefixtures("_any_version")
+@pytest.mark.parametrize(
+    ("roles", "down", "told", "exits"),
+    [
+        (["voter"], "", "1 of 1 ready, 0 failures tolerated; not safe to stop one: the cluster would stop too", 1),
+        (["voter"] * 4, "n4", "3 of 4 ready, 0 failures tolerated; not safe to stop one: wait until n4", 1),
+        (["voter"] * 5, "n5", "4 of 5 ready, 1 failure tolerated; safe", 0),
+        (["voter"] * 3 + ["learner"], "", "3 of 3 ready, 1 failure tolerated; not safe to stop one: n4 is joining", 1),
+        (["voter"] * 3 + ["leaving"], "n4", "0 failures tolerated; not safe to stop one: n4 is leaving", 1),
+    ],
+)
+async def test_tolerance_follows_the_members(api, monkeypatch, roles, down, told, exits):
+    members(api, monkeypatch, *roles)
+    api.peers.unreachable.add(down)
+    assert told in await output_of(api, "status --safe-to-stop", exits)
+
+
+async def test_one_voter_is_healthy_but_tolerates_nothing(api, monkeypatch):
+    members(api, monkeypatch, "voter")
+    await output_of(api, "cleanup pause -A")
+    assert "its only node is up" in await output_of(api, "status")
+    assert (await fields(api, "status"))["quorum"]["failures_tolerated"] == 0
+
+
+# -- Space, bytes and the clock ----------------------------------------------------------------------------------------
+
+
+async def test_a_shared_store_is_shown_once(api):
+    shared = replace(ROOT, floor_bytes=5 * MIB, trash_entries=3, trash_bytes=2 * MIB, purges_failed=1)
+    report(api, "n1", spaces=(shared,))
+    report(api, "n2", spaces=(replace(shared, free_bytes=50 * MIB + 9, trash_entries=0, trash_bytes=None),))
+    report(api, "n3", spaces=(replace(ROOT, free_bytes=70 * MIB),))
+    assert [each for each in (await output_of(api, "status")).splitlines() if "uploads" in each] == [
+        (
+            "store uploads of handler file (n1, n2): 50.0 MiB of 100.0 MiB free, floor 5.0 MiB,"
+            " 3 things in the trash (2.0 MiB), 2 failed purges"
+        ),
+        "store uploads of handler file (n3): 70.0 MiB of 100.0 MiB free",
+    ]
+    assert [each["spaces"][0]["trash_bytes"] for each in (await fields(api, "status"))["nodes"]] == [2 * MIB, None, 0]
+
+
+@pytest.mark.parametrize(
+    ("free", "floor", "trash", "problem", "warning"),
+    [
+        (11, 0, 0, "", ""),
+        (9, 0, 0, "", "nearly full; free some space"),
+        (9, 0, 50, "", "nearly full; erase the 50 B in its trash"),
+        (4, 5, 50, "", ""),
+        (1, 5, 50, "", "nearly full"),
+        (5, 5, 2, "", "nearly full"),
+        (15, 20, 0, "", "cannot bring it back to its floor of 20 B"),
+        (15, 20, None, "", ""),
+        (50, 0, 1, "a: Permission denied", "fails: a: Permission denied"),
+    ],
+)
+async def test_a_full_store_warns_once_and_stays_healthy(api, free, floor, trash, problem, warning):
+    space = Space("file", "uploads", free, 100, floor, trash_bytes=trash, purge_problem=problem)
+    report(api, "n1", "n2", "n3", spaces=(space,))
+    warnings = (await fields(api, "status --strict"))["warnings"]
+    assert [warning in each and "(n1, n2, n3)" in each for each in warnings] == ([True] if warning else [])
+
+
+async def test_bytes_add_up_beyond_the_listed_rows(api, monkeypatch):
+    assert "removed:" not in await output_of(api, "status")
+    rows = [Removed(f"tenant-{number}", "file", MIB, 2 * MIB, 1) for number in range(300)]
+    monkeypatch.setattr(type(api.gateway.machine), "removed", lambda _: rows)
+    told = "removed: 300.0 MiB freed, 600.0 MiB moved into a trash, 300 cleanups of unknown size"
+    assert told in await output_of(api, "status")
+    assert len((await fields(api, "status"))["cleanup"]["removed"]) == 251
+
+
+async def test_a_slow_clock_warns_and_stays_healthy(api):
+    report(api, "n1", clock_speed=0.95)
+    assert "Warning" not in await output_of(api, "status")
+    report(api, "n1", clock_speed=0.76)
+    assert "Warning: cluster time runs at 76% of real time" in await output_of(api, "status")
