@@ -57,6 +57,57 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot answer clients"
           description: Its page /readyz says why.
+      # Each node that has just restarted explains one change of leader.
+      - alert: GarbageTruckFrequentElections
+        expr: >-
+          round(max by (job) (increase(garbagetruck_server_leader_changes_seen_total[15m]))) > 3
+          unless round(max by (job) (increase(garbagetruck_server_leader_changes_seen_total[15m])))
+          - count by (job) (time() - process_start_time_seconds < 20 * 60) <= 3
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} has changed {{ $value }} times in 15 minutes"
+          description: >-
+            Calls and cleanups wait during each election. Look for a slow disk, a node without enough CPU, or lost
+            packets between the nodes. On a slow network, raise `raft.election_timeout_min` and `_max`.
+      # 0.256 is the bound of a bucket, so this is exact: more than one commit in a hundred took longer.
+      - alert: GarbageTruckCommitsSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (job, le) (rate(garbagetruck_commit_latency_seconds_bucket[5m]))) > 0.256
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One commit in a hundred of {{ $labels.job }} takes {{ $value | humanizeDuration }} or more"
+          description: >-
+            Every write waits for the disks of a majority. Check those disks, the leader's CPU, and the round trip
+            between the nodes.
+      - alert: GarbageTruckClockSlow
+        expr: min by (job) (garbagetruck_cluster_clock_speed_ratio) < 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster time of {{ $labels.job }} runs at {{ $value | humanizePercentage }} of real time"
+          description: >-
+            Leases expire late and cleanups start late; nothing is deleted early. Check the leader's load and disk, and
+            the round trip between the nodes.
+      # Refusals do not count. Some of them are UNAVAILABLE, so the second half finds the faults of that code by reason.
+      - alert: GarbageTruckCallsFail
+        expr: >-
+          sum by (job) (rate(grpc_server_handled_total{grpc_type="unary",grpc_method!="Poll",
+          grpc_service=~"garbagetruck.*",grpc_code=~"(?i)internal|unknown|data_?loss|deadline_?exceeded"}[5m]))
+          / sum by (job) (rate(grpc_server_handled_total{grpc_type="unary",grpc_method!="Poll",
+          grpc_service=~"garbagetruck.*"}[5m])) > 0.01
+          or sum by (job) (rate(garbagetruck_server_proposals_failed_total{
+          reason!~"StorageLow|MemoryLow|FeatureNotEnabled"}[5m]))
+          / sum by (job) (rate(grpc_server_handled_total{grpc_type="unary",grpc_method!="Poll",
+          grpc_service=~"garbagetruck.*"}[5m])) > 0.01
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than one call in a hundred to {{ $labels.job }} fails through a fault of the cluster"
+          description: >-
+            The board shows the status codes, and the nodes' logs the errors. If `garbagetruck status` is healthy, the
+            cluster is probably overloaded. INTERNAL is a bug; please report it with the log.
       - alert: GarbageTruckStatesDiffer
         expr: max by (job) (garbagetruck_digests_differ) == 1 or sum by (job) (increase(garbagetruck_digest_differences_total[10m])) > 0
         labels: {severity: critical}
@@ -170,6 +221,43 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is almost full: new leases are refused"
           description: Renewals and releases go on. Free some space; no restart is needed.
+      # The trash counts as free while a floor purges it in time, that is, while at least half of the floor is free.
+      - alert: GarbageTruckStoreAlmostFull
+        expr: >-
+          min by (job, handler, store) (
+            garbagetruck_store_free_bytes / garbagetruck_store_size_bytes < 0.1
+            unless (
+              (garbagetruck_store_free_bytes + garbagetruck_trash_bytes) / garbagetruck_store_size_bytes >= 0.1
+              and (garbagetruck_store_floor_bytes > 0) <= 2 * garbagetruck_store_free_bytes
+            )
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Store {{ $labels.store }} of {{ $labels.handler }} in {{ $labels.job }} has {{ $value | humanizePercentage }} free"
+          description: >-
+            `garbagetruck status` shows how much its trash takes. Purge that (`garbagetruck trash purge --help`), give
+            the handler a floor of free space, or enlarge the disk.
+      - alert: GarbageTruckStoreBelowFloor
+        expr: >-
+          min by (job, handler, store) (
+            garbagetruck_store_free_bytes + garbagetruck_trash_bytes < garbagetruck_store_floor_bytes
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Store {{ $labels.store }} of {{ $labels.handler }} in {{ $labels.job }} stays below its floor of free space"
+          description: >-
+            Even without its trash, only {{ $value | humanize1024 }}B are free. New entries of the trash are purged at
+            once, and cannot be restored. Free some space, or enlarge the disk.
+      # The metric is 0 for a moment when a purge begins again.
+      - alert: GarbageTruckPurgesFail
+        expr: max by (job, handler, store) (max_over_time(garbagetruck_trash_purge_failing[5m])) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The trash in store {{ $labels.store }} of {{ $labels.handler }} in {{ $labels.job }} cannot be purged"
+          description: "It keeps data for too long, and may fill the disk. `garbagetruck status` names the node and the error."
       - alert: GarbageTruckArchiveLags
         expr: max by (job) (garbagetruck_snapshot_archive_lag_seconds) > 10
         for: 1m
@@ -206,28 +294,40 @@ groups:
         annotations:
           summary: "The memory of {{ $labels.instance }} is almost used up: new leases are refused"
           description: "Renewals and releases go on. Release leases, or give the nodes more memory, one by one."
+      # A full memory of keeps is normal. These two rules ask whether it covers two days (172800 seconds, 48 hours).
+      # This one looks ahead, by the average rate of keeps and by that of the last hour.
       - alert: GarbageTruckKeepsFilling
-        expr: max by (job) (garbagetruck_keeps_used_bytes / (garbagetruck_keeps_limit_bytes > 0)) > 0.7
+        expr: >-
+          max by (job) (garbagetruck_keeps_used_bytes / (garbagetruck_keeps_limit_bytes > 0)) > 0.7
+          and (
+            max by (job) (garbagetruck_keeps_reach_seconds * garbagetruck_keeps_limit_bytes / garbagetruck_keeps_used_bytes)
+            < 172800
+            or max by (job) (garbagetruck_keeps_used_bytes) - max by (job) (garbagetruck_keeps_used_bytes offset 1h)
+            > max by (job) (garbagetruck_keeps_limit_bytes) / 48
+          )
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The memory of keeps of {{ $labels.job }} is {{ $value | humanizePercentage }} full"
+          summary: >-
+            The memory of keeps of {{ $labels.job }} is {{ $value | humanizePercentage }} full, and at this rate will
+            cover less than two days
           description: >-
             When it is full, the oldest keeps are forgotten. `garbagetruck namespace limits` shows the budget; raise it
             with `--keeps-mib-max`, if every node has the memory.
       - alert: GarbageTruckKeepsForgotten
         # Not `increase`: a node that replays its log counts old keeps again.
         expr: >-
-          max by (job) (garbagetruck_keeps_forgotten_total)
+          max by (job) (garbagetruck_keeps_reach_seconds) < 172800
+          and max by (job) (garbagetruck_keeps_forgotten_total)
           > max by (job) (garbagetruck_keeps_forgotten_total offset 30m)
           and max by (job) (garbagetruck_keeps_limit_bytes) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} forgets keeps, because their memory is full"
+          summary: "{{ $labels.job }} forgets keeps after only {{ $value | humanizeDuration }}"
           description: >-
-            A job that is retried can get such a thing deleted. `garbagetruck status` says how far the memory reaches.
-            Raise `--keeps-mib-max` of `garbagetruck namespace limits`.
+            A job that is retried later than that can get a kept thing deleted. Raise `--keeps-mib-max` of
+            `garbagetruck namespace limits`.
       - alert: GarbageTruckKeepsNotRemembered
         expr: max by (job) (garbagetruck_keeps_limit_bytes) == 0
         for: 30m

@@ -36,7 +36,7 @@ def test_every_alert_is_annotated_and_documented():
 
 
 def test_no_rule_and_no_panel_counts_the_polls_of_workers():
-    selectors = re.findall(r"grpc_server_\w+(\{.*?\})?", " ".join([EXPRESSIONS, *QUERIES]))
+    selectors = re.findall(r"grpc_server_\w+(\{[^}]*\})?", " ".join([EXPRESSIONS, *QUERIES]))
     assert selectors
     assert all('grpc_method!="Poll"' in each for each in selectors)
 
@@ -87,9 +87,43 @@ def history(lag="0+0x60", leads=1, gap="0+0x60"):
     return {f'garbagetruck_{name}{{job="prod",instance="n0"}}': values for name, values in series.items()}
 
 
-def keeps(limit=100, used=10, forgotten="0+0x60"):
+def keeps(limit=100, used=10, forgotten="0+0x60", reach_h=1):
     series = {"limit_bytes": f"{limit}+0x60", "used_bytes": f"{used}+0x60", "forgotten_total": forgotten}
+    series["reach_seconds"] = f"{reach_h * 3_600}+0x60"
     return {f"garbagetruck_keeps_{name}": values for name, values in series.items()}
+
+
+def store(free, *, floor=0, trash=0, failing="0+0x60"):
+    """A disk of 100 bytes. Without `trash`, that is not measured."""
+    sizes = {"store_free": free, "store_size": 100, "store_floor": floor, "trash": trash}
+    series = {f"{name}_bytes": f"{size}+0x60" for name, size in sizes.items() if size is not None}
+    labels = '{job="prod",instance="n0",handler="file",store="uploads"}'
+    return {f"garbagetruck_{name}{labels}": each for name, each in (series | {"trash_purge_failing": failing}).items()}
+
+
+def elections(changes, restarted=0):
+    """All three nodes see the changes, and some of them were restarted seven minutes ago."""
+    series = {}
+    for number in range(3):
+        labels = f'{{job="prod",instance="n{number}"}}'
+        series[f"garbagetruck_server_leader_changes_seen_total{labels}"] = changes
+        series[f"process_start_time_seconds{labels}"] = "0+0x37 2280+0x22" if number < restarted else "0+0x60"
+    return series
+
+
+def commits(slow):
+    """Of 1,000 a minute, this many take longer than 256 ms, and the rest nearly as long."""
+    buckets = {"0.128": 0, "0.256": 1_000 - slow, "0.512": 1_000, "+Inf": 1_000}
+    return {f'garbagetruck_commit_latency_seconds_bucket{{le="{le}"}}': f"0+{n}x60" for le, n in buckets.items()}
+
+
+def calls(code, values="0+50x60", *, reason="", method="Acquire", kind="unary"):
+    """These calls end beside 1,000 good ones a minute."""
+    name = (
+        'grpc_server_handled_total{{grpc_service="garbagetruck.v1.S",grpc_type="{}",grpc_method="{}",grpc_code="{}"}}'
+    )
+    series = {name.format("unary", "Acquire", "OK"): "0+1000x60", name.format(kind, method, code): values}
+    return series | ({f'garbagetruck_server_proposals_failed_total{{reason="{reason}"}}': values} if reason else {})
 
 
 @pytest.mark.long
@@ -129,6 +163,37 @@ def keeps(limit=100, used=10, forgotten="0+0x60"):
         (keeps(used=69), []),
         (keeps(used=71), ["KeepsFilling"]),
         (keeps(used=100, forgotten="0+5x60"), ["KeepsFilling", "KeepsForgotten"]),
+        (keeps(used=100, forgotten="0+5x60", reach_h=120), []),
+        (keeps(used=80, reach_h=40), []),
+        (keeps(used=80, reach_h=38), ["KeepsFilling"]),
+        (store(11), []),
+        (store(9, trash=50), ["StoreAlmostFull"]),
+        (store(9, trash=None), ["StoreAlmostFull"]),
+        (store(4, floor=5, trash=50), []),
+        (store(1, floor=5, trash=50), ["StoreAlmostFull"]),
+        (store(5, floor=5, trash=2), ["StoreAlmostFull"]),
+        (store(15, floor=20, trash=1), ["StoreBelowFloor"]),
+        (store(15, floor=20, trash=None), []),
+        (store(50, failing="1 1 0 " * 20), ["PurgesFail"]),
+        (store(50, failing="0+0x39 1 1 0+0x19"), []),
+        (elections("0+0x36 1 2 3 4+0x20"), ["FrequentElections"]),
+        (elections("0+0x36 1 2 3+0x21"), []),
+        (elections("0+0x36 1 2 3 4+0x20", restarted=3), []),
+        (elections("0+1x60", restarted=3), ["FrequentElections"]),
+        (commits(slow=20), ["CommitsSlow"]),
+        (commits(slow=5), []),
+        ({"garbagetruck_cluster_clock_speed_ratio": "0.76+0x60"}, ["ClockSlow"]),
+        ({"garbagetruck_cluster_clock_speed_ratio": "0.98+0x42 0.2 0.2 0.2"}, []),
+        (calls("INTERNAL"), ["CallsFail"]),
+        (calls("DeadlineExceeded"), ["CallsFail"]),
+        (calls("UNAVAILABLE", reason="Overloaded"), ["CallsFail"]),
+        (calls("INTERNAL", "0+5x60"), []),
+        (calls("UNAVAILABLE"), []),
+        (calls("FAILED_PRECONDITION"), []),
+        (calls("RESOURCE_EXHAUSTED", reason="MemoryLow"), []),
+        (calls("UNAVAILABLE", "0+0x41 900+0x19", reason="NoLeader"), []),
+        (calls("DEADLINE_EXCEEDED", method="Poll"), []),
+        (calls("DEADLINE_EXCEEDED", method="Watch", kind="server_stream"), []),
         (keeps(forgotten="9+0x29 0 9+0x30"), []),
         (keeps(limit=0, used=0, forgotten="0+0x29 9+0x30"), ["KeepsNotRemembered"]),
         (history(lag="400+0x60", leads=1), ["HistoryLags"]),
@@ -143,11 +208,21 @@ def test_an_outage_fires_its_alerts_and_no_others(tmp_path, series, firing):
     evaluates(tmp_path, nodes(up=3) | series, 'group by (alertname) (ALERTS{alertstate="firing"})', expected)
 
 
-def evaluates(folder, series, query, expected):
+@pytest.mark.long
+@pytest.mark.parametrize(("bytes_a_minute", "fires"), [(40, True), (30, False)])
+def test_a_new_rush_of_keeps_is_foreseen(tmp_path, bytes_a_minute, fires):
+    """The memory covers a year so far. 35 bytes a minute would fill it in two days."""
+    series = {"limit_bytes": "100000+0x90", "used_bytes": f"80000+{bytes_a_minute}x90", "reach_seconds": "3e7+60x90"}
+    series = {f"garbagetruck_keeps_{name}": values for name, values in series.items()}
+    query = 'count(ALERTS{alertname="GarbageTruckKeepsFilling",alertstate="firing"})'
+    evaluates(tmp_path, series, query, [{"labels": "{}", "value": 1}] * fires, at="80m")
+
+
+def evaluates(folder, series, query, expected, at="45m"):
     case = {
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in series.items()],
-        "promql_expr_test": [{"expr": query, "eval_time": "45m", "exp_samples": expected}],
+        "promql_expr_test": [{"expr": query, "eval_time": at, "exp_samples": expected}],
     }
     (folder / "case.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case]}))
     promtool("test", "rules", folder / "case.yml")
