@@ -237,7 +237,7 @@ groups:
           summary: "Store {{ $labels.store }} of {{ $labels.handler }} in {{ $labels.job }} has {{ $value | humanizePercentage }} free"
           description: >-
             `garbagetruck status` shows how much its trash takes. Purge that (`garbagetruck trash purge --help`), give
-            the handler a floor of free space, or enlarge the disk.
+            the handler a floor (`free_space_min`), or enlarge the disk.
       - alert: GarbageTruckStoreBelowFloor
         expr: >-
           min by (job, handler, store) (
