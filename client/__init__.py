@@ -4,6 +4,8 @@ Users may rely on the names that this module exports.
 """
 
 from garbagetruck.base.hosts import HostError, host_id
+from garbagetruck.base.quorum import Quorum
+from garbagetruck.base.space import Space
 from garbagetruck.client.calls.snapshots import Snapshot, SnapshotCheck
 from garbagetruck.client.calls.targets import Inspection, Standing, TargetStanding
 from garbagetruck.client.connection.caller import Listing, Page
@@ -82,6 +84,7 @@ from garbagetruck.client.records.overview import (
     NodeStatus,
     Notice,
     Refusals,
+    Removed,
     Usage,
     Worker,
 )
@@ -157,9 +160,11 @@ __all__ = [
     "PendingCleanup",
     "PermissionDenied",
     "PreconditionFailed",
+    "Quorum",
     "QuotaExceeded",
     "Refusals",
     "Refused",
+    "Removed",
     "Resource",
     "ResourceBeingCleaned",
     "ResourceInUse",
@@ -173,6 +178,7 @@ __all__ = [
     "SessionState",
     "Snapshot",
     "SnapshotCheck",
+    "Space",
     "Standing",
     "Story",
     "SyncLease",

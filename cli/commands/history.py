@@ -14,12 +14,12 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import format_bytes
 from garbagetruck.cli.arguments.flags import EVERYWHERE, PAGING, Invocation, chooser, command, moment, read_choices
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, local_time, note
-from garbagetruck.cli.scan.report import size_text
 from garbagetruck.client import History, HistoryCause, HistoryOutcome, HistoryRow, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -64,8 +64,8 @@ class Sums:
 
     def lines(self) -> Iterator[str]:
         parts = {
-            f"{size_text(self.deleted_bytes)} freed": self.deleted_bytes,
-            f"{size_text(self.trashed_bytes)} moved to a trash, which only a purge frees": self.trashed_bytes,
+            f"{format_bytes(self.deleted_bytes)} freed": self.deleted_bytes,
+            f"{format_bytes(self.trashed_bytes)} moved to a trash, which only a purge frees": self.trashed_bytes,
             f"{counted(self.unknown_sizes, 'cleanup')} of unknown size": self.unknown_sizes,
         }
         if any(parts.values()):
@@ -176,7 +176,7 @@ def _outcome(row: Fields) -> str:
 def _size(row: Fields) -> str:
     if row["removed_bytes"] is None:
         return "unknown" if row["outcome"] in MAY_HAVE_REMOVED else ""
-    return size_text(row["removed_bytes"]) + (" to the trash" if row["trash_until_at"] else "")
+    return format_bytes(row["removed_bytes"]) + (" to the trash" if row["trash_until_at"] else "")
 
 
 def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:

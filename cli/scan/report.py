@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict
 from os.path import commonprefix
 
+from garbagetruck.base.printing import format_bytes
 from garbagetruck.cli.arguments.flags import Output
 from garbagetruck.cli.output.render import Column, Fields, print_one, print_rows, say
 from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
@@ -16,16 +17,10 @@ PREFIXES_SHOWN_MAX = 20
 """In a table. Those with the most unexplained bytes come first."""
 SAMPLES_SHOWN_MAX = 3
 OTHERS = "(others)"
-UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 LIST_COLUMNS = (
     Column("LIST", lambda row: row["title"]),
     *map(Column, ("FORMAT", "COLUMN", "COUNT", "MATCHED", "MISSING", "OUTSIDE", "REFUSED")),
 )
-
-
-def size_text(size: float) -> str:
-    power = min(max(int(size).bit_length() - 1, 0) // 10, len(UNITS) - 1)
-    return f"{size / 1_024**power:.{1 if power else 0}f} {UNITS[power]}"
 
 
 def fields_of(inventory: Inventory) -> dict[str, object]:
@@ -74,7 +69,7 @@ def print_report(output: Output, fields: Fields) -> None:
     columns = (
         Column("CLASS"),
         Column("COUNT", lambda row: f"{row['count']:,}"),
-        Column("SIZE", lambda row: size_text(row["bytes"]) if row["bytes"] else None),
+        Column("SIZE", lambda row: format_bytes(row["bytes"]) if row["bytes"] else None),
         Column(
             "SAMPLES", lambda row: ", ".join(row["samples"][: None if output is Output.WIDE else SAMPLES_SHOWN_MAX])
         ),
@@ -100,5 +95,5 @@ def _amount_column(name: str) -> Column:
 
 
 def _amount(tally: Mapping[str, int]) -> str:
-    size = f" ({size_text(tally['bytes'])})" if tally["bytes"] else ""
+    size = f" ({format_bytes(tally['bytes'])})" if tally["bytes"] else ""
     return f"{tally['count']:,}{size}" if tally["count"] else ""

@@ -12,7 +12,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   healthcheck:
-    test: [CMD, garbagetruck, status, --endpoints, "127.0.0.1:7101", --token-file, /run/secrets/monitor.token]
+    test: [CMD, garbagetruck, status, --safe-to-stop, --endpoints, "127.0.0.1:7101", --token-file, /run/secrets/monitor.token]
     interval: 15s
     timeout: 30s
     start_period: 5m
