@@ -5,19 +5,20 @@ Verdicts on cleanups carry their revisions instead. Pausing and holding only pro
 """
 
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.units import HOUR_MS
+from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_sample, is_silent
-from garbagetruck.cluster.observe.console.rendering import resource_link
+from garbagetruck.cluster.observe.console.rendering import moment, resource_link
 from garbagetruck.cluster.observe.console.visit import Visit, sizes
 from garbagetruck.v1 import cleanup_pb2
 
@@ -27,6 +28,26 @@ RELEASE_CALLS_MAX = 100
 
 ITEM = re.compile(r"([a-z0-9-]+) ([1-9][0-9]{0,16}) ([1-9][0-9]{0,16}) (.+)")
 """A cleanup as it was seen: namespace, generation, revision, resource."""
+KEEP_MS_MAX = 3_650 * DAY_MS
+
+
+class Offer(NamedTuple):
+    """How an action on resources reads, both where it is offered and where it is confirmed."""
+
+    label: str
+    effect: str
+    is_dangerous: bool = True
+
+
+OFFERS = {
+    "retry": Offer("Retry", "Tries the deletion again, with a full set of attempts.", is_dangerous=False),
+    "keep-for": Offer("Keep for", "Puts the deletion off for this long; the grace follows.", is_dangerous=False),
+    "hold": Offer("Hold", "Forbids the deletion until somebody removes the hold.", is_dangerous=False),
+    "now": Offer("Clean up now", "Skips the grace and the trash, so the deletion cannot be undone."),
+    "finish": Offer("Finish by hand", "Records that you have deleted the target yourself; nobody checks that."),
+    "give-up": Offer("Give up", "Stops trying and tracking; whatever is not deleted yet stays for good."),
+    "forget": Offer("Forget", "Stops tracking the resource, and deletes nothing."),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,10 +95,10 @@ def _scope(visit: Visit) -> tuple[str, dict[str, Any]]:
 
 async def pause(visit: Visit) -> Plan:
     (where, fields), namespaces = _scope(visit), await visit.namespaces()
-    waiting, running = (sum(sizes(namespaces, *each).values()) for each in (("orphaned", "due"), ("claimed",)))
+    waiting, claimed = (sum(sizes(namespaces, *each).values()) for each in (("orphaned", "due"), ("claimed",)))
     effects = (
         f"No cleanup begins in {where} until somebody resumes. This holds back {counted(waiting, 'cleanup')} now.",
-        f"Running cleanups ({running:,}) go on to their end. Leases are taken, renewed and expire as usual.",
+        f"Claimed cleanups ({claimed:,}) go on to their end. Leases are taken, renewed and expire as usual.",
     )
     run = _one_call(visit, f"Cleanups are paused in {where}", "CleanupService.Pause", **fields)
     return Plan(
@@ -109,6 +130,7 @@ async def resume(visit: Visit, *, release_brake: bool = False) -> Plan:
             f"deleted within the hour. {sum(orphans.values()):,} have no lease; "
             f"`garbagetruck cleanup preview {scope} --within 1h` lists all that will go."
         )
+    effects.append("A resource whose last lease or timer ends meanwhile is deleted as well, and is not counted here.")
     seen = f"paused ({why or 'no reason given'})" if paused else "not paused"
     if release_brake:
         seen += f", {counted(brake.missing_holders, 'holder')} missing"
@@ -141,7 +163,8 @@ async def close_breaker(visit: Visit) -> Plan:
     return Plan("Close the breaker", effects, run, "/cleanups", f"open ({breaker.reason})")
 
 
-async def settle(verdict: int, title: str, effect: str, visit: Visit) -> Plan:
+async def settle(verdict: int, detail: str, visit: Visit) -> Plan:
+    title, effect, is_dangerous = OFFERS[visit.get("action")]
     matches = [ITEM.fullmatch(each) for each in dict.fromkeys(visit.every("item"))]
     if not 0 < len(matches) <= ROWS_MAX or not all(matches):
         raise invalid("selection", f"must have 1 to {ROWS_MAX} cleanups; go back and tick some")
@@ -168,10 +191,10 @@ async def settle(verdict: int, title: str, effect: str, visit: Visit) -> Plan:
                 failures += (each.status.message for each in answer.errors)
         return Result(f"{title}: recorded for {settled} of {counted(len(matches), 'cleanup')}", failures)
 
-    effects = [effect.format(counted(len(unchanged), "resource"))]
+    effects = [effect, f"This concerns {counted(len(unchanged), 'resource')}. {detail}"]
     if changed := len(matches) - len(unchanged):
         effects.append(f"{changed} of those that you chose changed in the meantime, and will be left out.")
-    return Plan(title, effects, run, "/cleanups", cleanups=unchanged, is_dangerous=verdict != cleanup_pb2.VERDICT_RETRY)
+    return Plan(title, effects, run, "/cleanups", cleanups=unchanged, is_dangerous=is_dangerous)
 
 
 async def _resource(visit: Visit) -> tuple[Any, dict[str, str], str, str]:
@@ -188,11 +211,28 @@ def _targets(resource: Any) -> str:
 
 async def hold(visit: Visit) -> Plan:
     found, fields, back, _ = await _resource(visit)
-    effect = (
-        f"It is not cleaned until the hold is removed, whatever becomes of its {counted(found.lease_count, 'lease')}."
-    )
+    effects = OFFERS["hold"].effect, "It has no end, and counts whatever becomes of the leases."
     run = _one_call(visit, "The hold is placed", "ResourceService.Hold", reason=visit.get("reason"), **fields)
-    return Plan("Hold", (effect,), run, back, subject=found.name)
+    return Plan("Hold", effects, run, back, subject=found.name)
+
+
+async def keep_for(visit: Visit) -> Plan:
+    (found, fields, back, _), duration_ms = await _resource(visit), visit.duration_ms("duration")
+    if not 0 < duration_ms <= KEEP_MS_MAX:
+        raise invalid("duration", "must be more than zero, and at most ten years; a hold has no end")
+    until = f"until {moment(time.time_ns() // 1_000_000 + duration_ms)} UTC"
+
+    async def run() -> Result:
+        how = {"duration_ms": duration_ms, "reason": visit.get("reason"), "request_id": visit.get("request_id")}
+        if (await visit.call("ResourceService.Hold", **fields, **how)).timed:
+            return Result(f"It is held {until}")
+        return Result("It is held without an end", ["The leader is too old for holds that end. Remove it by hand."])
+
+    effects = (
+        f"Puts the deletion off {until}; the grace of {format_remaining(found.grace_ms)} follows.",
+        "This places a hold that ends by itself. A lease or another hold that lasts longer still protects it.",
+    )
+    return Plan(f"Keep for {visit.get('duration').strip()}", effects, run, back, subject=found.name)
 
 
 async def unhold(visit: Visit) -> Plan:
@@ -208,7 +248,7 @@ async def unhold(visit: Visit) -> Plan:
 
 async def forget(visit: Visit) -> Plan:
     found, fields, back, seen = await _resource(visit)
-    effects = [f"The cluster stops tracking it, and never cleans it. This leaves {_targets(found)} behind."]
+    effects = [OFFERS["forget"].effect, f"This leaves {_targets(found)} behind, and nobody will clean it."]
     if found.lease_count:
         effects.append(f"It is in use: this ends {counted(found.lease_count, 'lease')}.")
     how = {"generation": found.generation, "force": found.lease_count > 0, "reason": visit.get("reason")}
@@ -269,28 +309,15 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
     "resume": resume,
     "release-brake": partial(resume, release_brake=True),
     "close-breaker": close_breaker,
-    "retry": partial(
-        settle, cleanup_pb2.VERDICT_RETRY, "Retry", "The cleanup of {} is tried again, with all attempts."
-    ),
-    "finish": partial(
-        settle,
-        cleanup_pb2.VERDICT_DONE,
-        "Finish by hand",
-        "You state that the target of {} is gone; nobody checks it. Where there are further steps, the next one runs.",
-    ),
-    "give-up": partial(
-        settle,
-        cleanup_pb2.VERDICT_ABANDONED,
-        "Give up",
-        "The cluster stops tracking {}. What is not deleted yet stays.",
-    ),
+    "retry": partial(settle, cleanup_pb2.VERDICT_RETRY, "Mend the cause of the error first, or it will fail again."),
+    "finish": partial(settle, cleanup_pb2.VERDICT_DONE, "Where there are further steps, the next one runs."),
+    "give-up": partial(settle, cleanup_pb2.VERDICT_ABANDONED, "Earlier attempts may have deleted a part."),
     "now": partial(
         settle,
         cleanup_pb2.VERDICT_NOW,
-        "Clean up now",
-        "The grace of {} ends, and deletion begins, without a trash. Keeps, holds, pauses, brakes and breakers still "
-        "count, and a dead letter still needs a retry.",
+        "Keeps, holds, pauses, brakes and breakers still count, and a dead letter still needs a retry.",
     ),
+    "keep-for": keep_for,
     "hold": hold,
     "unhold": unhold,
     "forget": forget,

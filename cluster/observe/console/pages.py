@@ -1,11 +1,12 @@
 """The pages. Each function fetches what the template of its name shows, and changes nothing."""
 
 import asyncio
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.base.units import HOUR_MS
+from garbagetruck.base.space import Space, merged
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.rendering import link, word
@@ -19,8 +20,9 @@ GLANCE_ROWS_MAX = 8
 """Rows of a list that shares its page with others."""
 HOLDERS_COMPARED_MAX = 1_000
 OVERDUE_MS_MAX = 300_000
-STORAGE_WAIT_S = 2.0
-LEADER_WAIT_S = 2.0
+ANSWER_WAIT_S = 2.0
+"""How long a page waits for the leader or the storage."""
+WITHIN_DEFAULT = "7d"
 
 NOTICES = {
     "fleet_brake": ("bad", "The fleet's brake holds cleanups back", "release-brake", "Release the brake"),
@@ -30,7 +32,7 @@ NOTICES = {
     "breaker": ("warn", "A handler keeps failing", "close-breaker", "Close the breaker"),
     "no_worker": ("warn", "Cleanups wait for a worker", "", ""),
     "holder_refused": ("warn", "Holders were not allowed to renew", "", ""),
-    "dead_letter": ("warn", "Some cleanups are stuck", "", ""),
+    "dead_letter": ("warn", "Some cleanups have failed for good", "", ""),
     "contains_kept": ("warn", "Some orphans stay, because they contain a keep", "", ""),
     "finds_nothing": ("warn", "Cleanups find nothing to delete", "", ""),
     "not_yet": ("note", "Some cleanups are put off", "", ""),
@@ -57,7 +59,9 @@ class Problem(NamedTuple):
     title: str
     description: str
     link: str
-    label: str = "Look"
+    label: str
+    kind: str = ""
+    """That of its notice, if the page's advice for that kind applies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +69,11 @@ class Section:
     """One list of the page of cleanups."""
 
     title: str
+    state: str
+    """That of all its rows; empty if they differ."""
     counts: tuple[str, ...]
     """The fields of `NamespaceUsage` that include its rows."""
     filters: dict[str, Any]
-    actions: tuple[str, ...]
     method: str = "CleanupService.ListCleanups"
 
 
@@ -81,38 +86,37 @@ def allowed_actions(
     """
     if state in ("", "cleaned"):
         return ()
-    verdicts: tuple[str, ...]
+    protections = () if state == "claimed" else ("keep-for", "hold")
+    forget = () if is_held or state == "claimed" else ("forget",)
     if state == "live" or not has_work:
-        verdicts = ()
-    elif state == "orphaned":
-        verdicts = ("now",)
-    else:
-        verdicts = ("retry", "finish", "give-up") if has_failed and state != "claimed" else ("finish", "give-up")
-        verdicts += ("now",)
-    if state == "claimed":
-        return verdicts
-    return ("hold", *verdicts) if is_held else ("hold", *verdicts, "forget")
+        return (*protections, *forget)
+    if state == "orphaned":
+        return (*protections, "now", *forget)
+    retry = ("retry",) if has_failed and state != "claimed" else ()
+    return (*retry, *protections, "now", "finish", "give-up")  # giving up also forgets
 
 
-def _section(title: str, state: str, *, has_failed: bool = False, **filters: Any) -> Section:
+def _section(state: str, title: str = "", **filters: Any) -> Section:
     number, count = STATES[state]
-    return Section(title, (count,), {"states": [number], **filters}, allowed_actions(state, has_failed=has_failed))
+    return Section(title or state.capitalize(), state, (count,), {"states": [number], **filters})
 
 
+OVERVIEW = ("dead letter", "due", "claimed", "orphaned")
 SECTIONS = {
-    "running": _section("Running", "claimed"),
-    "stuck": _section("Stuck", "dead letter", has_failed=True),
-    "failing": _section("Failing", "due", has_failed=True, outcomes=[event_pb2.CLEANUP_OUTCOME_FAILED]),
-    "coming": Section("Within the hour", ("orphaned", "due"), {"within_ms": HOUR_MS}, (), "CleanupService.Preview"),
-    "grace": _section("In their grace", "orphaned"),
+    **{state: _section(state) for state in OVERVIEW},
+    "failed": _section("due", "Due after a failure", outcomes=[event_pb2.CLEANUP_OUTCOME_FAILED]),
+    "coming": Section("Ending soon", "", ("resources",), {"with_timers": True}, "CleanupService.Preview"),
 }
+FORMER_VIEWS = {"running": "claimed", "stuck": "dead letter", "failing": "failed", "grace": "orphaned"}
+"""Bookmarks may still have these."""
 WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE)
 
 
 def problems(status: Any) -> list[Problem]:
     """What is wrong according to a `ClusterStatus`, the worst first."""
     title = "The cluster needs attention" if status.leader_id else "The cluster has no leader"
-    found = [Problem("warn" if status.leader_id else "bad", title, each, "/cluster") for each in status.warnings]
+    level = "warn" if status.leader_id else "bad"
+    found = [Problem(level, title, each, "/cluster", "Show the cluster") for each in status.warnings]
     return sorted(found + cleanup_problems(status.cleanup), key=lambda each: LEVELS.index(each.level))
 
 
@@ -126,16 +130,17 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         if action and each.go_on:
             way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
         elif each.kind in OF_HANDLERS:
-            way = link("/handlers", name=each.handler), "Look"
+            way = link("/handlers", name=each.handler), "Show the handler"
         elif each.kind == "finds_nothing":
-            way = link("/events", ns=each.namespace, type="cleanup done"), "Look"
+            way = link("/events", ns=each.namespace, type="cleanup done"), "Show the targets"
         else:
-            way = link("/cleanups", ns=each.namespace, view="stuck" if each.kind == "dead_letter" else "coming"), "Look"
-        found.append(Problem(level, title, each.description, *way))
+            view = "dead letter" if each.kind == "dead_letter" else "due"
+            way = link("/cleanups", ns=each.namespace, view=view), "Show the cleanups"
+        found.append(Problem(level, title, each.description, *way, each.kind if each.go_on or not action else ""))
     if status.oldest_overdue_ms > OVERDUE_MS_MAX:
-        late = f"the oldest one has been due for {format_remaining(status.oldest_overdue_ms)}"
-        found.append(Problem("warn", "Cleanups are late", late, "/cleanups?view=coming"))
-    return found
+        late = f"one has been due for {format_remaining(status.oldest_overdue_ms)}, so its target still takes up space"
+        found.append(Problem("warn", "Cleanups are late", late, "/cleanups?view=due", "Show what they wait for"))
+    return sorted(found, key=lambda each: LEVELS.index(each.level))
 
 
 async def now(visit: Visit) -> Context:
@@ -143,6 +148,7 @@ async def now(visit: Visit) -> Context:
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
     return {
         "status": status,
+        "roots": sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes),
         "problems": problems(status),
         "curves": visit.curves.values(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
@@ -150,40 +156,52 @@ async def now(visit: Visit) -> Context:
     }
 
 
+def _spaces(status: Any) -> Iterator[tuple[str, Space]]:
+    for node in status.nodes:
+        for each in node.spaces:
+            figures = each.free_bytes, each.total_bytes, each.floor_bytes, each.trash_entries
+            trash_bytes = each.trash_bytes if each.HasField("trash_bytes") else None
+            yield node.id, Space(each.handler, each.store, *figures, trash_bytes)
+
+
 async def cleanups(visit: Visit) -> Context:
-    view, namespaces = visit.get("view"), await visit.namespaces()
+    view, namespaces = FORMER_VIEWS.get(visit.get("view"), visit.get("view")), await visit.namespaces()
     if view and view not in SECTIONS:
         raise invalid("view", f"must be one of {', '.join(SECTIONS)}")
     limit, after = (ROWS_MAX, visit.get("after")) if view else (GLANCE_ROWS_MAX, "")
+    period = {"within_ms": visit.duration_ms("within", WITHIN_DEFAULT)} if view == "coming" else {}
     listings = {}
-    for key in [view] if view else SECTIONS:
+    for key in [view] if view else OVERVIEW:
         each = SECTIONS[key]
-        found = await visit.gather(each.method, sizes(namespaces, *each.counts), limit, after, **each.filters)
-        rows = [row for row in found.rows if key != "coming" or row[1].state in WAITING]
-        listings[key] = ListPart(sorted(rows, key=lambda row: (row[1].spec.handler, row[1].due_in_ms)), found.more)
+        found = await visit.gather(each.method, sizes(namespaces, *each.counts), limit, after, **each.filters, **period)
+        rows = [row for _, row in found.rows if not period or _ends_within(row, period["within_ms"])]
+        rows.sort(key=lambda row: (not row.expected_end.at_ms, row.expected_end.at_ms))
+        listings[key] = found, rows, allowed_actions(each.state, has_failed=any(row.last_error for row in rows))
     status = (await visit.call("ClusterService.GetStatus")).status
-    totals = {key: sum(sizes(namespaces, *SECTIONS[key].counts).values()) for key in ("running", "stuck", "grace")}
     return {
+        "view": view,
+        "within": visit.get("within") or WITHIN_DEFAULT,
         "namespaces": namespaces,
         "sections": SECTIONS,
         "listings": listings,
-        "totals": totals,
-        "problems": [each for each in cleanup_problems(status.cleanup) if "view=stuck" not in each.link],
+        "totals": {key: sum(sizes(namespaces, *SECTIONS[key].counts).values()) for key in OVERVIEW},
+        "problems": [each for each in cleanup_problems(status.cleanup, visit.get("ns")) if "=dead" not in each.link],
     }
+
+
+def _ends_within(cleanup: Any, within_ms: int) -> bool:
+    """A preview also lists what is held back for longer."""
+    return bool(cleanup.expected_end.at_ms and cleanup.expected_end.in_ms <= within_ms)
 
 
 async def handlers(visit: Visit) -> Context:
     """All handlers with a few of their workers, or the one that `name` chooses with more."""
     status, name = (await visit.call("ClusterService.GetStatus")).status, visit.get("name")
-    listed, why_not = [], "" if status.leader_id else "there is none now"
-    try:
-        async with asyncio.timeout(LEADER_WAIT_S):
-            if not why_not:
-                listed = (await visit.call("CleanupService.ListHandlers")).handlers
-    except (CallError, TimeoutError) as error:
-        why_not = str(error) or "it did not answer in time"
+    listed, why_not = None, "there is none now"
+    if status.leader_id:
+        listed, why_not = await _ask(visit, "CleanupService.ListHandlers")
     return {
-        "rows": [(each, *_state_of(each)) for each in listed if name in ("", each.name)],
+        "rows": [(each, *_state_of(each)) for each in (listed.handlers if listed else ()) if name in ("", each.name)],
         "rows_max": ROWS_MAX if name else GLANCE_ROWS_MAX,
         "sees_all": visit.may("read"),
         "why_not": why_not,
@@ -210,7 +228,18 @@ async def resource(visit: Visit) -> Context:
     state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
     has_work = bool(it.target) and not (it.kept_by or contains_kept)
     actions = allowed_actions(state, has_failed=bool(it.last_error), has_work=has_work, is_held=bool(it.holds))
-    return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions}
+    endings = await _endings(visit, story) if state in ("", "cleaned") else []
+    return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions, "endings": endings}
+
+
+async def _endings(visit: Visit, story: Any) -> list[Any]:
+    """The history's rows of a resource that has ended, by step. Without a storage there are none."""
+    since_ms = story.resource.created_wall_ms or min((each.at_wall_ms for each in story.history), default=0)
+    fields = {"namespace": visit.get("ns"), "resource": visit.get("name"), "page_size": GLANCE_ROWS_MAX}
+    found, _ = await _ask(visit, "CleanupService.ListHistory", since_wall_ms=since_ms, **fields)
+    rows = found.rows if found else ()
+    latest = story.resource.generation or max((each.generation for each in rows), default=0)
+    return sorted((each for each in rows if each.generation == latest), key=lambda each: each.step)
 
 
 async def holders(visit: Visit) -> Context:
@@ -246,13 +275,9 @@ def is_sample(holder: Any) -> bool:
 async def cluster(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     members = (await visit.call("ClusterService.ListMembers")).members
-    copies, why_not = None, "" if visit.may("operate") else "only operators of the whole cluster may list them"
-    try:
-        async with asyncio.timeout(STORAGE_WAIT_S):
-            if not why_not:
-                copies = await visit.call("ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
-    except (CallError, TimeoutError) as error:
-        why_not = str(error) or "the storage did not answer in time"
+    copies, why_not = None, "only operators of the whole cluster may list them"
+    if visit.may("operate"):
+        copies, why_not = await _ask(visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
     expiries = sorted(
         (each.expires_wall_ms, node.id, each.name) for node in status.nodes for each in node.access.expiries
     )
@@ -268,6 +293,15 @@ async def events(visit: Visit) -> Context:
     types = [EVENT_TYPES[kind]] if kind else []
     found = await _across(visit, "EventService.ListEvents", ROWS_MAX, visit.get("after"), types=types, **filters)
     return {"found": found, "types": EVENT_TYPES}
+
+
+async def _ask(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
+    """An answer that a page can do without, or else None and the reason."""
+    try:
+        async with asyncio.timeout(ANSWER_WAIT_S):
+            return await visit.call(method, **fields), ""
+    except (CallError, TimeoutError) as error:
+        return None, str(error) or "it did not answer in time"
 
 
 async def _latest(visit: Visit, *types: int) -> ListPart | None:

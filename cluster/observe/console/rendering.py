@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import format_bytes
 from garbagetruck.cluster.machine.queries import fold
 from garbagetruck.v1 import event_pb2
 
@@ -45,9 +46,10 @@ def templates() -> "Environment":
     )
     environment.globals.update(link=link, resource_link=resource_link)
     environment.filters.update(
-        number="{:,}".format, counted=counted, span=_span, moment=_moment, named=_named, curve=_curve, item=_item
+        number="{:,}".format, counted=counted, span=_span, moment=moment, named=_named, curve=_curve, item=_item
     )
     environment.filters.update(labels=_labels, duration=_duration, outcome=_outcome, read_ms=wording.read_ms)
+    environment.filters.update(size=format_bytes)
     as_markup = environment.filters["safe"]
     environment.filters["sentence"] = lambda text: as_markup(_sentence_html(text))
     environment.filters["marked"] = lambda text, searched: as_markup(_marked_html(text, searched))
@@ -133,7 +135,7 @@ def _duration(duration_ms: int) -> str:
     return exact if len(exact.rstrip("dhms")) <= (4 if exact.endswith("ms") else 2) else _span(duration_ms)
 
 
-def _moment(wall_ms: int) -> str:
+def moment(wall_ms: int) -> str:
     try:
         return f"{dt.datetime.fromtimestamp(wall_ms // 1_000, dt.UTC):%Y-%m-%d %H:%M:%S}" if wall_ms else "unknown"
     except ValueError:

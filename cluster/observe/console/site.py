@@ -25,7 +25,7 @@ from grpc import StatusCode
 
 from garbagetruck.cluster.api.errors import CallError, of_reason
 from garbagetruck.cluster.observe.console import browsing, pages
-from garbagetruck.cluster.observe.console.actions import ACTIONS
+from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
 from garbagetruck.cluster.observe.console.rendering import FOLDER, templates
 from garbagetruck.cluster.observe.console.visit import Curves, Invoke, Visit
 from garbagetruck.cluster.status import NodeStatus
@@ -76,6 +76,7 @@ FAILURES = {
 HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9_.-]+?)\.?)(?::[0-9]{1,5})?")
 OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+LOGGED_FIELDS = ("ns", "name", "holder", "handler", "member", "duration")
 FORM_FIELDS = ("reason", "seen", "request_id")
 """A confirmation sets these itself, so that a link cannot."""
 
@@ -146,7 +147,7 @@ class Console:
         is_search = page == "resources" and visit.get("q")  # it costs too much to repeat
         is_live = request.method == "GET" and request.path != "/login" and page != "confirm" and not is_search
         template = templates().get_template(f"{page}.html")
-        text = template.render(shown, is_live=is_live, read_only=_read_only(request, visit))
+        text = template.render(shown, is_live=is_live, offers=OFFERS, read_only=_read_only(request, visit))
         return web.Response(status=code, text=text, content_type="text/html", headers=HEADERS)
 
     async def _page(
@@ -171,7 +172,7 @@ class Console:
             code, problem = 400, f"Give a reason, of at most {REASON_BYTES_MAX:,} bytes."
         else:
             result = await plan.run()
-            about = {key: visit.get(key) for key in ("ns", "name", "holder", "handler", "member") if visit.get(key)}
+            about = {key: visit.get(key) for key in LOGGED_FIELDS if visit.get(key)}
             about |= {"grant": visit.who.grant.name, "reason": reason, "result": result.summary}
             _log.info("console_action", action=name, peer=request.remote, **about)
             code = HTTPStatus.CONFLICT if result.failures else HTTPStatus.OK

@@ -10,6 +10,7 @@ Must not know: HTTP and HTML.
 """
 
 import asyncio
+import re
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -21,8 +22,9 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
+from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.cluster.access.grants import Grant
-from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import PAGE_SIZE_MAX
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.queries import SCANNED_ROWS_MAX, Summary
@@ -36,6 +38,9 @@ SAMPLE_INTERVAL_S = 60.0
 FIRST_SAMPLE_S = 0.25
 """How often a starting node looks whether it can take its first sample."""
 SAMPLES_MAX = 60
+BLANK_AT_UNIT = re.compile(r" (?![0-9])|(?<![0-9]) ")
+WEEKS = re.compile(r"\A([0-9]{1,6})(?:weeks?|w)\Z", re.IGNORECASE)
+UNIT_WORD = re.compile(r"(?:day|hour|minute|min|second)s?", re.IGNORECASE)
 
 
 class Invoke(Protocol):
@@ -108,6 +113,15 @@ class Visit:
 
     def every(self, name: str) -> list[str]:
         return [value for key, value in self.fields if key == name]
+
+    def duration_ms(self, name: str, default: str = "") -> int:
+        """A field such as `36h`, `60 days` or `2 weeks`. Months and years are refused, since their lengths vary."""
+        typed = self.get(name) or default
+        text = WEEKS.sub(lambda found: f"{7 * int(found[1])}d", BLANK_AT_UNIT.sub("", typed))
+        try:
+            return parse_duration_ms(UNIT_WORD.sub(lambda found: found[0][0].lower(), text))
+        except DurationError:
+            raise invalid("duration", f"{typed[:40]!r} is not understood; write 36h, 60 days or 2 weeks") from None
 
     def may(self, verb: str, namespace: str = "", resource: str = "") -> bool:
         """What the API will say, so that a page neither offers nor asks for what counts as a refusal."""

@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager
 from html.parser import HTMLParser
+from urllib.parse import urlencode
 
 import aiohttp
 from yarl import URL
@@ -60,6 +61,13 @@ class Site:
     async def follow(self, path, part):
         """Open a page, and follow the first link that contains `part`."""
         return await self.get((await self.get(path)).links(part)[0])
+
+    async def submit(self, path, action, **typed):
+        """Open a page, and send its form that asks for `action`."""
+        page = await self.get(path)
+        assert page.links(action, "action"), page.text
+        fields = {each["name"]: each["value"] for each in page.tags if each["tag"] == "input"}
+        return await self.get(f"{action}?{urlencode(fields | typed)}")
 
     async def confirm(self, page, reason="ticket 7", **options):
         assert page.links("/do/", "action"), page.text

@@ -161,7 +161,7 @@ async def test_bulk_settle_skips_changed_cleanups(site, action, left):
 
 async def test_ending_grace_shows_cleanup_steps(site):
     await site.lease("upload", "blob", "row", grace_ms=86_400_000, release=True)
-    assert (await site.get("/cleanups?view=coming")).links("/r/") == []
+    assert (await site.get("/cleanups?view=coming&within=1h")).links("/r/") == []
     asked = await site.post("/do/now", (await site.get("/cleanups?view=grace")).inputs("checkbox"))
     assert "file:/blob next file:/row" in asked.text
     await site.confirm(asked)
@@ -183,6 +183,14 @@ async def test_hold_forms_handle_repeats_and_stale_views(site):
     assert "deletes file:/a" in again.text
     await site.confirm(again)
     assert site.resource("a").holds == ()
+
+
+async def test_forgetting_leaves_the_target(site):
+    await site.lease("a")
+    asked = await site.follow("/r/default/a", "/do/forget")
+    assert "leaves file:/a behind" in asked.text
+    await site.confirm(asked)
+    assert site.resource("a") is None
 
 
 async def test_holders_page_sorts_by_silence_and_ends_leases(site):
@@ -251,7 +259,9 @@ async def test_hostile_name_is_escaped_and_reachable(site, name):
         assert (page.status, "\u202e" in page.text) == (200, False)
         assert not [each for each in page.tags if each["tag"] == "marquee" or "onstart" in each]
     site.wait(10_000)
-    await site.confirm(await site.follow(address, "/do/forget"))
+    await site.confirm(await site.submit(address, "/do/keep-for"), reason=MARKUP)
+    await site.confirm(await site.follow(address, "/do/unhold"))
+    await site.confirm(await site.follow(address, "/do/give-up"))
     assert "not tracked" in (await site.get(address)).text
 
 

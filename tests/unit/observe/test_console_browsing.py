@@ -100,7 +100,7 @@ async def test_a_namespace_shows_its_use_quotas_and_policy(site, monkeypatch):
     await site.confirm(await site.follow("/namespaces/default", "/do/pause"))
     default, media = await all_pages(site, "/namespaces")
     assert "paused" in default.text
-    assert "media 1 of 1 full 1 of 2,000,000 1 36h 0 waiting" in media.text
+    assert "media 1 of 1 full 1 of 2,000,000 1 36h 0 orphaned, 0 due" in media.text
     text = (await site.get("/namespaces/media")).text
     assert ("at least 36h after" in text, "50% of all" in text, "paused" in text) == (True, True, False)
     assert (await site.get("/namespaces/default")).links("/do/resume")

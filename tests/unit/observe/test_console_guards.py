@@ -106,12 +106,14 @@ async def test_a_cookie_is_worthless_after_its_login_ended(guarded, monkeypatch,
     assert (await guarded.get("/events", headers=cookie)).status == 401
 
 
-@pytest.mark.parametrize(("role", "paths"), [("viewer", PAGES), ("monitor", ("/", "/cluster"))])
+@pytest.mark.parametrize(
+    ("role", "paths"), [("viewer", (*PAGES, "/r/default/uploads/1")), ("monitor", ("/", "/cluster"))]
+)
 async def test_reader_gets_no_actions(guarded, role, paths):
     await log_in(guarded, role)
     for path in paths:
         page = await guarded.get(path)
-        assert (page.status, page.links("/do/")) == (200, []), page.text
+        assert (page.status, page.links("/do/"), page.links("/do/", "action")) == (200, [], []), page.text
     for action in ACTIONS:
         assert (await guarded.post(f"/do/{action}", {"request_id": "1", "reason": "x"})).status == 403
     assert guarded.status().access.refusals == ()
@@ -126,9 +128,19 @@ async def test_operator_acts_only_within_grant(guarded):
     with guarded.api.untouched():
         for path in "/r/default/secret/1", "/r/default/secret/2", "/do/hold?name=secret/1":
             assert (await guarded.get(path)).status == 403
+        keep = {"name": "secret/1", "duration": "1d", "request_id": "1", "reason": "x"}
+        assert (await guarded.post("/do/keep-for", keep)).status == 403
         assert (await guarded.confirm(await guarded.get("/do/transfer"))).status == 403
     await guarded.confirm(await guarded.follow("/r/default/uploads/1", "/do/hold"))
-    assert guarded.resource("uploads/1").holds[0].actor == "operator"
+    await guarded.confirm(await guarded.submit("/r/default/uploads/1", "/do/keep-for"))
+    assert [each.actor for each in guarded.resource("uploads/1").holds] == ["operator"] * 2
+
+
+async def test_page_of_an_ended_resource_asks_only_within_grant(guarded):
+    await log_in(guarded, "operator")
+    await guarded.confirm(await guarded.follow("/r/default/uploads/1", "/do/forget"))
+    assert "not tracked" in (await guarded.get("/r/default/uploads/1")).text
+    assert guarded.status().access.refusals == ()
 
 
 async def test_observe_mode_blocks_anonymous_remote_actions(tmp_path, monkeypatch):

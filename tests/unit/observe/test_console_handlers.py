@@ -81,7 +81,7 @@ async def test_leader_failure_is_not_shown_as_no_handlers(site, monkeypatch, err
             raise error
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(pages, "LEADER_WAIT_S", 0.01)
+    monkeypatch.setattr(pages, "ANSWER_WAIT_S", 0.01)
     site.api.workers.call = answer
     page = await site.get("/handlers")
     assert (page.status, told in page.text, "no handler" in page.text) == (200, True, False)

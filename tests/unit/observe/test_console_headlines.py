@@ -47,9 +47,9 @@ async def hold(site):
 @pytest.mark.parametrize("stop", [hold, pause])
 async def test_blocked_resource_page_promises_no_cleanup(site, stop):
     await site.lease("a")
-    assert "ends it is cleaned" in (await site.get("/r/default/a")).text
+    assert "It goes in" in (await site.get("/r/default/a")).text
     await stop(site)
-    assert "ends it is cleaned" not in (await site.get("/r/default/a")).text
+    assert "It does not go by itself" in (await site.get("/r/default/a")).text
 
 
 async def test_times_from_a_sample_of_leases_are_shown_as_bounds(site):

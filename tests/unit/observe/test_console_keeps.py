@@ -52,10 +52,10 @@ async def test_a_kept_target_is_never_announced_as_deleted(site):
     await keep(site, "a")
     await site.lease("a", ttl_ms=1_000)
     assert "a live kept in namespace" in (await site.get("/r/default/a")).text
-    assert "ends it is cleaned" not in (await site.get("/r/default/a")).text
+    assert "It goes" not in (await site.get("/r/default/a")).text
     await site.confirm(await site.get("/do/pause"))
     site.wait(1_001)
-    assert "not cleaned yet?" not in (await site.get("/r/default/a")).text
+    assert "It stays" in (await site.get("/r/default/a")).text
     assert "Up to 0 resources" in (await site.get("/do/resume")).text
 
 
@@ -63,7 +63,7 @@ async def test_a_new_target_under_a_kept_name_is_not_called_kept(site):
     await keep(site, "a")
     await site.lease("a", "other", release=True)
     text = (await site.get("/r/default/a")).text
-    assert ("a orphaned in namespace" in text, "not cleaned yet?" in text) == (True, True)
+    assert ("a orphaned in namespace" in text, "It goes in" in text) == (True, True)
 
 
 async def test_each_step_shows_whether_it_was_kept_or_deleted(site):
@@ -71,9 +71,8 @@ async def test_each_step_shows_whether_it_was_kept_or_deleted(site):
     await site.lease("duplicate", "blob", "row", release=True)
     site.wait(2_001)
     pass_over(site, "duplicate")
-    for path in "/r/default/duplicate", "/search?q=dup":
-        assert "file:/blob kept file:/row next" in (await site.get(path)).text
-    assert "file:/blob kept file:/row next" in (await site.get("/cleanups")).text
+    assert "file:/blob kept file:/row next" in (await site.get("/r/default/duplicate")).text
+    assert "file:/row 2 steps" in (await site.get("/cleanups")).text
     token = claim(site.api, "duplicate").token
     site.api.gateway.apply(ReportCleanup("default", "duplicate", token, ReportResult.DONE, "", 0))
     assert "resource forgotten kept deleted" in (await site.get("/r/default/duplicate")).text
@@ -88,7 +87,7 @@ async def test_orphan_containing_keep_offers_no_cleanup(site):
     site.wait(2_001)
     now = await site.get("/")
     assert now.text.startswith("Some orphans stay, because they contain a keep")
-    assert "waits: contains kept" in (await site.get(now.links("view=")[0])).text
+    assert "contains something kept" in (await site.get(now.links("view=")[0])).text
     page = await site.get("/r/default/folder")
     assert [each.split("?")[0] for each in page.links("/do/")] == ["/do/hold", "/do/forget"]
     assert metric(site, "cleanups_containing_keeps") == 1
