@@ -374,7 +374,7 @@ class Cleanups(Service):
                     name_prefix=name_prefix,
                     target=target,
                     outcomes=wanted,
-                    causes=[f"HISTORY_CAUSE_{name}" for name in names],
+                    causes=[history_pb2.HistoryCause.Value(f"HISTORY_CAUSE_{name}") for name in names],
                     since_wall_ms=_wall_ms(since),
                     until_wall_ms=_wall_ms(until),
                     page_size=PAGE_ROWS_MAX if limit is None else min(PAGE_ROWS_MAX, limit - len(rows)),
