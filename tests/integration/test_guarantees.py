@@ -58,7 +58,7 @@ TRIED_BY = {
     "This needs no memory": "i9_file_confirmed_after_the_backup_stays",
     "A held thing": "i1_hold_outlasts_restore_and_erasure",
     "The hold is not removed": "i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten",
-    "The grace follows a hold": "i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end",
+    "After a hold that ends": "i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end",
     "The thing of a holder that the cluster refuses": "i12_removed_authority_protects_clients_files",
     "The refused calls reach a node": "i12_lockouts_hold_outlasts_the_comeback i12_refused_renewal_protects_file",
     "A thing in another store": "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked",
