@@ -200,7 +200,8 @@ class ClockSection:
     """Cluster time, as this node keeps it while it leads."""
 
     step_ms: Annotated[int, duration(10, 10_000)] = 250
-    """The most that cluster time advances in one step. A stalled leader over-counts by at most this much."""
+    """The most that cluster time advances in one step. A stalled leader over-counts by at most this much, or by
+    up to twice as much where every round trip takes more than half a step."""
     probe_interval_ms: Annotated[int, duration(5, 5_000)] = 100
     """How often the leader checks that a renewal could be committed. At most half of `clock.step`, and of
     `raft.election_timeout_max`."""

@@ -1,11 +1,11 @@
 """Cluster time as the leader keeps it: milliseconds of *available* time.
 
-    clock(now) = credited + min((now - credited_at) * (1 - drift), step)
+    clock(now) = credited + min((now - credited_at) * (1 - drift), grant)
 
-A credit moves `credited` up to the clock of that moment. It is earned by a probe that was sent after the previous
-credit, along the way of a renewal, and came back with a majority's echo. So while renewals do not get through (no
-majority, a full queue, a stopped process) the clock stops within one step, and however late a probe comes back
-it grants no more than one step.
+A credit moves `credited` up to the clock of that moment. It is earned by a probe that went the way of a renewal, and
+came back with a majority's echo. So while renewals do not get through (no majority, a full queue, a stopped process)
+the clock stops within one grant. A grant is one step. Probes overlap, but their answers can be a round trip apart, so
+where every probe takes more than half a step, a grant is up to two.
 
 Invariants (I7): between any two reads the clock advances by no more than the time that passed, less the drift
 assumed; it never goes back while it leads. Reads are cut to whole milliseconds, so that two reads may differ by less
@@ -15,11 +15,15 @@ leaves that millisecond to the holder.
 Must not know: the loop, the queue, the log. It starts nothing and waits for nothing.
 """
 
+from collections import deque
 from collections.abc import Callable
 
 from garbagetruck.base.units import NS_PER_MS
 
 PPM = 1_000_000
+LATE_STEPS = 4
+"""A probe that takes longer shows a stall or an overload, not a distance. Cluster time must not keep up with that."""
+RECENT_PROBES = 8
 
 
 class NotLeadingError(AssertionError):
@@ -30,7 +34,7 @@ class ClusterClock:
     """One node's cluster clock. Runs on the node's main loop.
 
     `monotonic_ns` is read afresh at every call: a cached time would be early after a pause (a stamp from before it).
-    `step_ms` bounds what one credit grants; `drift_ppm` is how fast this machine's oscillator may be.
+    `step_ms` is what one credit grants; `drift_ppm` is how fast this machine's oscillator may be.
     """
 
     def __init__(self, *, monotonic_ns: Callable[[], int], step_ms: int, drift_ppm: int) -> None:
@@ -44,10 +48,18 @@ class ClusterClock:
         self._credited_at_ns = 0
         self._proved_at_ns = 0
         """When the last successful probe was sent. Its arrival proves less: this process may have been paused."""
+        self._recent_ns = deque([0], maxlen=RECENT_PROBES)
+        """How long the latest probes took; 0 for a late one."""
+        self._grant_ns = self._step_ns
 
     @property
     def leading(self) -> bool:
         return self._leading
+
+    @property
+    def round_trip_ns(self) -> int:
+        """How long even the quickest of the latest probes took, up to one step."""
+        return min(*self._recent_ns, self._step_ns)
 
     def lead(self, clock_ms: int) -> None:
         """Begin at `clock_ms`, the replicated clock when this leader's own epoch entry was applied."""
@@ -55,6 +67,8 @@ class ClusterClock:
         self._leading = True
         self._credited_ns = clock_ms * NS_PER_MS
         self._credited_at_ns = self._proved_at_ns = self._monotonic_ns()
+        self._recent_ns.append(0)
+        self._grant_ns = self._step_ns
 
     def stop(self) -> None:
         """Stop leading. Idempotent."""
@@ -67,7 +81,7 @@ class ClusterClock:
     def out_of_credit(self) -> bool:
         """Whether the clock has used up its credit and waits for the next. Raises `NotLeadingError`."""
         now_ns = self._monotonic_ns()
-        return self._now_ns(now_ns) >= self._credited_ns + self._step_ns
+        return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
     def uncredited_ms(self) -> int:
         """How long ago a majority last proved that this node leads, in milliseconds. Raises `NotLeadingError`."""
@@ -78,12 +92,16 @@ class ClusterClock:
     def credit(self, sent_ns: int) -> bool:
         """Credit a successful probe. `sent_ns` is the `monotonic_ns` at which it was sent.
 
-        False, and nothing changes, when it was sent before the last credit. Raises `NotLeadingError`.
+        False, and nothing changes, when it was sent before the last credited probe, or is late and was sent before the
+        last credit. Raises `NotLeadingError`.
         """
         now_ns = self._monotonic_ns()
         clock_ns = self._now_ns(now_ns)
-        if sent_ns < self._credited_at_ns:
+        is_late = now_ns - sent_ns > LATE_STEPS * self._step_ns
+        if sent_ns < (self._credited_at_ns if is_late else self._proved_at_ns):
             return False
+        self._recent_ns.append(0 if is_late else now_ns - sent_ns)
+        self._grant_ns = max(self._step_ns, 2 * self.round_trip_ns)
         self._credited_ns = clock_ns
         self._credited_at_ns = now_ns
         self._proved_at_ns = sent_ns
@@ -93,4 +111,4 @@ class ClusterClock:
         if not self._leading:
             raise NotLeadingError("the cluster clock was used while this node does not lead")
         elapsed_ns = (now_ns - self._credited_at_ns) * self._rate_ppm // PPM
-        return self._credited_ns + min(elapsed_ns, self._step_ns)
+        return self._credited_ns + min(elapsed_ns, self._grant_ns)

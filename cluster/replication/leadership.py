@@ -6,8 +6,7 @@ earlier leaders committed. Then cluster time continues from the machine's clock,
 Invariants:
 - At any sign of lost leadership (another role, another term, a later epoch's entry), everything stops within the same
   call, before anything else runs on the loop.
-- Time is credited only for a probe that passed the queue like a renewal, and that a majority then confirmed in this
-  term.
+- Time is credited only for a probe that passed the queue like a renewal, and that a majority confirmed in this term.
 
 Must not know: what operations mean, or how followers reach the leader.
 """
@@ -43,7 +42,7 @@ from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
 # -- Leadership --------------------------------------------------------------------------------------------------------
 
 SILENT_PROBES_MAX = 3
-"""After this many probe intervals without a majority's answer, the leader accepts nothing until one comes.
+"""After this many probe intervals and two round trips without a majority's answer, the leader accepts nothing.
 
 A batch sealed then would most likely have an unknown outcome.
 """
@@ -138,7 +137,8 @@ class Leadership(ApplyListener):
     @property
     def in_touch(self) -> bool:
         """Whether this node leads and a majority answered recently. A hint for admission, never a proof."""
-        return self._epoch != 0 and self._monotonic_ns() - self._heard_ns <= self._silence_ns_max
+        silence_ns = self._monotonic_ns() - self._heard_ns
+        return self._epoch != 0 and silence_ns <= self._silence_ns_max + 2 * self._clock.round_trip_ns
 
     @property
     def leader_id(self) -> str | None:
@@ -283,7 +283,7 @@ class Leadership(ApplyListener):
         self._clock.lead(self._machine.clock_ms)
         self._queue.open(self._epoch)
         self._ticker.start()
-        self._probes.start(self._probe(self._epoch), f"clock-probe-{self._epoch}")
+        self._probes.start(self._send_probes(self._epoch), f"clock-probes-{self._epoch}")
         for observer in self._observers:
             observer.started_leading(self._epoch)
         self._wake_if_changed()
@@ -326,25 +326,27 @@ class Leadership(ApplyListener):
 
     # -- the clock's credit -----------------------------------------------------------------------------------
 
-    async def _probe(self, epoch: int) -> None:
-        """Prove, again and again, that a renewal would get through, and credit the clock for it (I7)."""
+    async def _send_probes(self, epoch: int) -> None:
+        """No probe waits for the one before it, or the time that they take would be missing from the clock."""
         while True:
-            sent_ns = self._monotonic_ns()
-            try:
-                async with asyncio.timeout(STUCK_S_MAX):
-                    await self._queue.probe()
-                    confirmation = await self._log.confirm()
-            except (OperatingError, RaftError):
-                pass  # a renewal would have failed too, so the clock gets no credit
-            except TimeoutError:
-                self._enter_again()
-                return
-            else:
-                if self._epoch == confirmation.term == epoch:
-                    self._hear_majority(sent_ns)
-                    if self._clients_can_connect() and self._clock.credit(sent_ns):
-                        self._ticker.plan()
+            self._probes.start(self._probe(epoch), f"clock-probe-{epoch}")
             await asyncio.sleep(self._probe_interval_s)
+
+    async def _probe(self, epoch: int) -> None:
+        """Prove that a renewal would get through, and credit the clock for it (I7)."""
+        sent_ns = self._monotonic_ns()
+        try:
+            async with asyncio.timeout(STUCK_S_MAX):
+                _, confirmation = await asyncio.gather(self._queue.probe(), self._log.confirm())
+        except (OperatingError, RaftError):
+            pass  # a renewal would have failed too, so the clock gets no credit
+        except TimeoutError:
+            self._enter_again()
+        else:
+            if self._epoch == confirmation.term == epoch:
+                self._hear_majority(sent_ns)
+                if self._clients_can_connect() and self._clock.credit(sent_ns):
+                    self._ticker.plan()
 
 
 # -- Ticks -------------------------------------------------------------------------------------------------------------

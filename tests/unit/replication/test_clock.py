@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
+from garbagetruck.cluster.replication.clock import LATE_STEPS, RECENT_PROBES, ClusterClock, NotLeadingError
 
 STEP_MS = 250
 
@@ -86,6 +86,42 @@ def test_follows_real_time_minus_assumed_drift() -> None:
     assert clock.now_ms() == 9_995
 
 
+def probe_steadily(clock, monotonic, *, took_ms, every_ms):
+    """Answer probes for a minute, and return the clock's rate."""
+    monotonic.advance_ms(took_ms)
+    before_ms = clock.now_ms()
+    for _ in range(60_000 // every_ms):
+        monotonic.advance_ms(every_ms)
+        clock.credit(monotonic() - took_ms * NS_PER_MS)
+    return (clock.now_ms() - before_ms) / 60_000
+
+
+def test_i12_clock_is_slow_while_renewals_queue_for_seconds():
+    clock, monotonic = make()
+    clock.lead(0)
+    assert probe_steadily(clock, monotonic, took_ms=3_000, every_ms=100) < 0.1
+
+
+@pytest.mark.parametrize(("took_ms", "granted_ms"), [(1, 250), (125, 250), (150, 300), (900, 500), (3_000, 250)])
+def test_i7_grant_is_two_round_trips_between_one_and_two_steps(took_ms, granted_ms):
+    clock, monotonic = make()
+    clock.lead(0)
+    probe_steadily(clock, monotonic, took_ms=took_ms, every_ms=took_ms * 10)
+    before_ms = clock.now_ms()
+    monotonic.advance_ms(60_000)
+    assert clock.now_ms() - before_ms == granted_ms
+
+
+def test_i7_one_stall_does_not_widen_the_grant():
+    clock, monotonic = make()
+    clock.lead(0)
+    monotonic.advance_ms(900)
+    for sent_ms_ago in range(900, 0, -100):
+        assert clock.credit(monotonic() - sent_ms_ago * NS_PER_MS)
+    monotonic.advance_ms(60_000)
+    assert clock.now_ms() == 2 * STEP_MS
+
+
 def test_a_clock_that_does_not_lead_raises() -> None:
     clock, monotonic = make()
     for read in (clock.now_ms, clock.out_of_credit, lambda: clock.credit(monotonic())):
@@ -145,13 +181,15 @@ def test_i7_never_runs_faster_than_real_time(script: list[tuple[str, int]], drif
 
 @given(st.lists(st.tuples(st.integers(0, 3_000), st.booleans()), max_size=50))
 def test_i7_advances_at_most_one_step_per_credit(script: list[tuple[int, bool]]) -> None:
+    """Or two, if all of the latest probes were slow."""
     clock, monotonic = make()
     clock.lead(0)
-    credited_ms = 0
+    credited_ms = slow = 0
     for advance_ms, echo in script:
         sent_ns = monotonic()
         monotonic.advance_ms(advance_ms)
-        assert clock.now_ms() <= credited_ms + STEP_MS
+        assert clock.now_ms() <= credited_ms + STEP_MS * (1 if slow < RECENT_PROBES else 2)
         if echo:
+            slow = slow + 1 if STEP_MS / 2 < advance_ms <= LATE_STEPS * STEP_MS else 0
             clock.credit(sent_ns)
             credited_ms = clock.now_ms()
