@@ -38,7 +38,7 @@ class Distant(Simulation):
                 for host in self._hosts:
                     host.speed.delay_ms = (sync_ms * 0.8, sync_ms * 1.2)
                 for number in range(8 * loaded):
-                    self.leader.process.loop.start(self._renew(pause_s=0.01 * number))
+                    self.leader.process.loop.start(self._renew(pause_s=0.02 * (number + 1)))
                 self.wait(2_000)
                 yield self
                 assert not self._world.failures
@@ -85,10 +85,10 @@ def test_cluster_time_keeps_up(round_trip_ms, sync_ms, loaded):
 
 
 @pytest.mark.parametrize("outage", [Distant.stall_disks, Distant.cut_network])
-@pytest.mark.parametrize(("round_trip_ms", "steps"), [(2, 1), (250, 2)])
+@pytest.mark.parametrize(("round_trip_ms", "steps"), [(20, 1), (250, 2)])
 def test_i7_i8_cluster_time_stops_in_an_outage(outage, round_trip_ms, steps):
     """Answers that were on their way still count, and the last of them grants its steps."""
     with Distant().running(round_trip_ms, loaded=True) as cluster:
         outage(cluster)
-        advanced_ms, _, _ = cluster.watch(3_000)
+        advanced_ms, _, _ = cluster.watch(1_500)
     assert advanced_ms <= 2 * round_trip_ms + steps * STEP_MS

@@ -106,7 +106,7 @@ def test_i12_clock_is_slow_while_renewals_queue_for_seconds():
 def test_i7_grant_is_two_round_trips_between_one_and_two_steps(took_ms, granted_ms):
     clock, monotonic = make()
     clock.lead(0)
-    probe_steadily(clock, monotonic, took_ms=took_ms, every_ms=took_ms * 10)
+    probe_steadily(clock, monotonic, took_ms=took_ms, every_ms=took_ms)
     before_ms = clock.now_ms()
     monotonic.advance_ms(60_000)
     assert clock.now_ms() - before_ms == granted_ms
