@@ -163,6 +163,7 @@ async def foreign(call: Call, ids: Sequence[str]) -> list[int]:
         holders = (await call.read()).machine.owners(call.namespace, ids)
         names = set(holders)
     others = {name for name in names if name is not None and not call.rights.owns(name)}
+    call.rights.for_others = bool(others)
     return [position for position, name in enumerate(holders) if name in others] if others else []
 
 

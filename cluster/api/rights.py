@@ -41,6 +41,10 @@ class Right(NamedTuple):
     """A holder may call it to stay alive without a renewal, or before one: see `access.authorize`."""
     waits: bool = False
     """A long poll. Like a stream, it counts among the streams, and ends at a drain."""
+    reads: bool = False
+    """It changes nothing, so it is not logged as an operator's call."""
+    routine: bool = False
+    """Holders call it all the time. It is logged only when it is on somebody's behalf, or for a whole holder."""
 
 
 class Rights:
@@ -55,6 +59,7 @@ class Rights:
         "caller",
         "checked",
         "enforced",
+        "for_others",
         "grant",
         "right",
         "sight",
@@ -64,6 +69,8 @@ class Rights:
         self._access, self._credentials, self._method, self.right = access, credentials, method, right
         self.enforced = access.mode is Mode.ENFORCE
         self.checked = self.enforced or access.mode is Mode.OBSERVE
+        self.for_others = False
+        """Whether the request names a lease or session of another holder."""
         self._namespace = DEFAULT_NAMESPACE
         self.identify()
 

@@ -30,6 +30,7 @@ from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK
 from garbagetruck.cluster.access.guard import Access, Credentials
 from garbagetruck.cluster.api import (
     access,
+    audit,
     cleanup,
     cluster,
     errors,
@@ -58,10 +59,11 @@ ASKS_FIRST = Right((), Scope.ANYWHERE, sustains=True)
 LISTS = Right((READ,), Scope.PART, sustains=True)
 LEASES = Right((LEASE,), Scope.PART, sustains=True)
 RENEWS = Right((LEASE,), Scope.PART, rated=False, renews=True)
-RELEASES = Right((LEASE, OPERATE), Scope.PART, rated=False)
+RELEASES = Right((LEASE, OPERATE), Scope.PART, rated=False, routine=True)
 HOLDS = Right((LEASE, OPERATE), Scope.PART)
 OPERATES = Right((OPERATE,), Scope.PART)
 OPERATES_CLUSTER = Right((OPERATE,), Scope.CLUSTER)
+INSPECTS_CLUSTER = Right((OPERATE,), Scope.CLUSTER, reads=True)
 ADMINISTERS_CLUSTER = Right((ADMIN,), Scope.CLUSTER)
 WORKS = Right((WORK,), Scope.ANYWHERE, rated=False)
 METHODS: Mapping[str, Row] = {
@@ -117,8 +119,8 @@ METHODS: Mapping[str, Row] = {
     "ClusterService.RemoveMember": (cluster.remove_member, ADMINISTERS_CLUSTER),
     "ClusterService.TransferLeadership": (cluster.transfer_leadership, OPERATES_CLUSTER),
     "ClusterService.CreateSnapshot": (cluster.create_snapshot, OPERATES_CLUSTER),
-    "ClusterService.ListSnapshots": (cluster.list_snapshots, OPERATES_CLUSTER),
-    "ClusterService.VerifySnapshot": (cluster.verify_snapshot, OPERATES_CLUSTER),
+    "ClusterService.ListSnapshots": (cluster.list_snapshots, INSPECTS_CLUSTER),
+    "ClusterService.VerifySnapshot": (cluster.verify_snapshot, INSPECTS_CLUSTER),
     "ClusterService.SaveSnapshot": (cluster.save_snapshot, OPERATES_CLUSTER),
     "ClusterService.SetLimits": (cluster.set_limits, ADMINISTERS_CLUSTER),
     "NamespaceService.List": (namespace.list_namespaces, ASKS_FIRST),
@@ -128,7 +130,7 @@ METHODS: Mapping[str, Row] = {
     "EventService.Watch": (event.watch, READS),
     "EventService.ListEvents": (event.list_events, READS),
     "AccessService.WhoAmI": (access.who_am_i, ASKS_FIRST),
-    "AccessService.CheckGrants": (access.check_grants, OPERATES_CLUSTER),
+    "AccessService.CheckGrants": (access.check_grants, INSPECTS_CLUSTER),
 }
 """Each method with the right that it needs. The proto files say what it promises."""
 SERVICES = tuple(dict.fromkeys(f"{PACKAGE}.{name.partition('.')[0]}" for name in METHODS))
@@ -264,27 +266,32 @@ class ApiServer:
 
     # -- Around every call ---------------------------------------------------------------------------------------------
 
-    async def invoke(self, name: str, request: Message, *, token: str = "") -> Any:
+    async def invoke(self, name: str, request: Message, *, token: str = "", peer: str = "console") -> Any:
         """Call a unary method, such as "CleanupService.Pause", in process with the same checks. Raises `CallError`."""
         (method, right), call, running = METHODS[name], Call(self._node, lambda: None), self._calls
+        result = audit.CANCELLED
         try:
             call.rights = Rights(self._node.access, Credentials(token and token_proof(token)), name, right)
             running = self._admit(call, right, streams=False)
             call.begin(reader(type(request))(request.SerializeToString()))
             await access.authorize(call, request)
-            response = await method(call, request)
-        except errors.CallError:
+            result = response = await method(call, request)
+        except errors.CallError as error:
+            result = error
             raise
         except Exception as error:
-            raise self._failure(error, name, repeatable=not call.wrote or bool(call.request_id)) from error
+            result = self._failure(error, name, repeatable=not call.wrote or bool(call.request_id))
+            raise result from error
         finally:
             running.discard(call)
             self._note_idle()
+            if (is_logged := audit.selector(right, type(request))) and is_logged(call, request):
+                audit.log_call(call, name, peer, request, result)
         call.fill_header(response.header, self._node.gateway.header())
         return response
 
     def _handler(self, name: str, row: Row) -> Any:
-        """Wrap a method: count, admit, parse, authorize, answer, and report failures."""
+        """Wrap a method: count, admit, parse, authorize, answer, report failures, and log operators' calls."""
         (method, right), described = row, descriptor_pool.Default().FindMethodByName(name)
         service, short_name = described.containing_service.full_name, name.removeprefix(f"{PACKAGE}.")
         streams, many, guard = described.server_streaming, described.client_streaming, self._node.access
@@ -292,10 +299,11 @@ class ApiServer:
         observer = self._observer.method(service, described.name, kind)
         read, write = reader(GetMessageClass(described.input_type)), methodcaller("SerializeToString")
         judged_here = guard.mode is not Mode.OFF and not (many and right.renews)  # those judge each message
+        is_logged = audit.selector(right, GetMessageClass(described.input_type))
 
         async def serve(received: Any, context: Context) -> Any:
             began_s, code, call = time.monotonic(), "CANCELLED", Call(self._node, context.time_remaining)
-            running = self._calls
+            running, request, result = self._calls, None, audit.CANCELLED
             observer.started()
             try:
                 if service == HEALTH:
@@ -313,7 +321,7 @@ class ApiServer:
                     else:
                         work = self._until_drained(method(call, request)) if right.waits else method(call, request)
                         response = self._signed(call, await work, context)
-                code = "OK"
+                code, result = "OK", response
                 return response  # noqa: TRY300 - it belongs with the lines above
             except aio.BaseError:  # a library aborted the call, or the client left
                 code = getattr(context.code(), "name", code)
@@ -322,13 +330,15 @@ class ApiServer:
                 # Streams write nothing but renewals, which are harmless to repeat.
                 repeatable = streams or not call.wrote or bool(call.request_id)
                 failure = self._failure(error, name, repeatable=repeatable, plain=self._is_plain(context))
-                code, status = failure.answer.code.name, failure.status()
+                code, status, result = failure.answer.code.name, failure.status(), failure
                 trailers = errors.trailing_metadata(status, failure.leader())
                 await context.abort(failure.answer.code, status.message, trailers)
             finally:
                 running.discard(call)
                 observer.finished(code, time.monotonic() - began_s)
                 self._note_idle()
+                if is_logged and is_logged(call, request):
+                    audit.log_call(call, short_name, context.peer(), request, result)
 
         if many:
             return grpc.stream_stream_rpc_method_handler(serve, read, write)
