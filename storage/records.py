@@ -133,7 +133,7 @@ class Retention:
     count_min: int
     """This many latest snapshots are kept regardless of age, and as many of the previous incarnation."""
     count_max: int
-    """At most this many are kept, apart from those of the previous incarnation."""
+    """At most this many are kept, apart from those of the previous incarnation. More are thinned out by age."""
     age_ms_max: int
     """Between the two counts, snapshots older than this are deleted."""
 

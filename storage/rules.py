@@ -1,5 +1,6 @@
 """The rules that all backends share: fencing, bounds, checksums and retention. Everything is pure."""
 
+import math
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -187,19 +188,32 @@ class ContentDigest:
 # -- Retention ---------------------------------------------------------------------------------------------------------
 # The latest snapshots are always kept, and so is every entry that a kept snapshot needs.
 
+THINNED_MAX = 100
+"""Snapshots that are thinned out at once. If more are too many, the next passes take the rest."""
+
 
 def superfluous(furthest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
     """Ids of the whole snapshots that need not be kept. A clock that was set back deletes nothing early."""
     former = _of_previous_incarnation(furthest_first)[: retention.count_min]
-    return [
-        snapshot.header.snapshot_id
-        for place, snapshot in enumerate(furthest_first)
-        if snapshot not in former
-        and (
-            place >= retention.count_max
-            or (place >= retention.count_min and now_ms - snapshot.header.taken_at_ms > retention.age_ms_max)
-        )
-    ]
+    others = [each.header for each in furthest_first[retention.count_min :] if each not in former]
+    young = [each for each in others if now_ms - each.taken_at_ms <= retention.age_ms_max]
+    kept = _thinned(young, retention.count_max - retention.count_min, now_ms)
+    return [each.snapshot_id for each in others if each.snapshot_id not in kept]
+
+
+def _thinned(furthest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -> set[str]:
+    """Ids of `count` snapshots that reach as far back as all of them, and lie ever further apart with age.
+
+    The one that leaves the smallest gap goes first, measured in the square root of age. The oldest of each incarnation
+    goes last, because the archive reaches back to it.
+    """
+    oldest = {each.incarnation.number: each.snapshot_id for each in furthest_first}.values()
+    kept = sorted(furthest_first, key=lambda each: -each.taken_at_ms)
+    for _ in range(min(len(kept) - count, THINNED_MAX)):
+        ages = [0, *(math.sqrt(max(0, now_ms - each.taken_at_ms)) for each in kept), math.inf]
+        _, _, place = min((each.snapshot_id in oldest, ages[at + 2] - ages[at], at) for at, each in enumerate(kept))
+        del kept[place]
+    return {each.snapshot_id for each in kept}
 
 
 def _of_previous_incarnation(furthest_first: Sequence[StoredSnapshot]) -> list[StoredSnapshot]:

@@ -1,9 +1,17 @@
 """Which snapshots are kept, and what of the archive is needed for them."""
 
+import itertools
+import math
+import random
+
 import pytest
 
+from garbagetruck.cluster.config.checks import retention
+from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.storage.records import Incarnation, Retention, SnapshotHeader, Span, StoredSnapshot
-from garbagetruck.storage.rules import needed_from, superfluous, trimmed
+from garbagetruck.storage.rules import THINNED_MAX, needed_from, superfluous, trimmed
+
+HOUR_MS = 3_600_000
 
 
 def stored(index: int, incarnation: int = 1, taken_at_ms: int = 0) -> StoredSnapshot:
@@ -33,8 +41,43 @@ def test_minimum_count_is_kept_regardless_of_age() -> None:
 
 
 def test_recent_snapshots_are_kept_up_to_maximum() -> None:
-    snapshots = [stored(index, taken_at_ms=100) for index in (9, 8, 7, 6)]
-    assert superfluous(snapshots, Retention(count_min=1, count_max=3, age_ms_max=10), now_ms=110) == ["s1-6"]
+    snapshots = [stored(index, taken_at_ms=at_ms) for index, at_ms in ((9, 110), (8, 106), (7, 101), (6, 100))]
+    assert superfluous(snapshots, Retention(count_min=1, count_max=3, age_ms_max=10), now_ms=110) == ["s1-7"]
+    assert superfluous(snapshots, Retention(count_min=2, count_max=2, age_ms_max=10), now_ms=110) == ["s1-7", "s1-6"]
+
+
+def after_each_copy(*, every_s, days, restored_at_ms=math.inf):
+    """With the default retention: the time, and the snapshots that are left."""
+    chance, keep, kept, now_ms = random.Random(every_s), retention(StorageSection()), [], 0
+    for index in itertools.count(1):
+        now_ms += int(chance.uniform(0, 2_000 * every_s))
+        if now_ms > days * 24 * HOUR_MS:
+            return
+        kept.insert(0, stored(index, 1 + (now_ms > restored_at_ms), now_ms))
+        gone = superfluous(kept, keep, now_ms)
+        kept = [each for each in kept if each.header.snapshot_id not in gone]
+        yield now_ms, kept
+
+
+@pytest.mark.parametrize("every_s", [600, 175, 105, pytest.param(5, marks=pytest.mark.long)])
+def test_snapshots_reach_back_two_days_however_often_they_are_taken(every_s):
+    for now_ms, kept in after_each_copy(every_s=every_s, days=5):
+        ages_h = [(now_ms - each.header.taken_at_ms) / HOUR_MS for each in kept]
+        assert len(kept) <= 48
+        assert min(44, now_ms / HOUR_MS - 1) <= ages_h[-1] <= 48
+        assert all(older - newer <= (1 if older < 3 else 4) for newer, older in itertools.pairwise(ages_h))
+
+
+def test_first_snapshot_after_a_restore_is_not_thinned_out():
+    """Without it, the archive from the restore until the next snapshot is of no use."""
+    history = after_each_copy(every_s=175, days=1, restored_at_ms=10 * HOUR_MS)
+    firsts = {min((e.header.index for e in kept if e.header.incarnation.number == 2), default=0) for _, kept in history}
+    assert len(firsts - {0}) == 1
+
+
+def test_lowered_maximum_is_reached_in_steps():
+    snapshots = [stored(index, taken_at_ms=index) for index in range(1_000, 0, -1)]
+    assert len(superfluous(snapshots, retention(StorageSection()), now_ms=1_000)) == THINNED_MAX
 
 
 def test_previous_incarnation_keeps_last_snapshots() -> None:
@@ -43,7 +86,7 @@ def test_previous_incarnation_keeps_last_snapshots() -> None:
     former = [stored(index, 2) for index in (80, 79, 78)]
     snapshots = [*present, *former, stored(70, 1)]
     keep = Retention(count_min=2, count_max=8, age_ms_max=10)
-    assert superfluous(snapshots, keep, now_ms=10**9) == ["s3-91", "s3-90", "s2-78", "s1-70"]
+    assert superfluous(snapshots, keep, now_ms=10**9) == ["s3-97", "s3-96", "s2-78", "s1-70"]
 
 
 def test_without_a_snapshot_all_of_the_archive_is_needed() -> None:
