@@ -13,7 +13,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, MUTATION, PAGING, Invocation, command, duration
+from garbagetruck.cli.arguments.flags import (
+    CONFIRMATION,
+    CREDENTIALS,
+    ENV_PREFIX,
+    LOCAL,
+    MUTATION,
+    PAGING,
+    Invocation,
+    command,
+    duration,
+)
 from garbagetruck.cli.calling import call, fetch
 from garbagetruck.cli.commands.config import load
 from garbagetruck.cli.exits import Exit
@@ -25,6 +35,7 @@ from garbagetruck.client import Snapshot, Truck
 if TYPE_CHECKING:
     from garbagetruck.cluster.backup.recovery.snapshots import LocalSnapshot, OutsideSnapshot, StorageLocation
     from garbagetruck.cluster.backup.recovery.sources import Point
+    from garbagetruck.cluster.config.settings import NodeSettings
 
 PROGRESS_S = 2.0
 """How often progress is printed."""
@@ -493,7 +504,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     with _exit_on_error():
         restored = restore_from(settings, wanted, data_dir)
     fields = report(restored)
-    _print_restored(invocation, fields | {"next": _next(fields, config, str(settings.member.api))})
+    _print_restored(invocation, fields | {"next": _next(fields, config, settings)})
 
 
 def _point(at: str | None) -> "Point":
@@ -533,9 +544,13 @@ def _flat(fields: Fields) -> list[tuple[str, object]]:
     return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "wait_ms"}), ("wait", wait)]
 
 
-def _next(restored: Fields, config: Path, api: str) -> list[str]:
-    """The steps that follow, as lines for a shell. `api`: the address of the restored node."""
-    data_dir, wait_ms, there = quoted(restored["data_dir"]), restored["wait_ms"], Invocation(endpoints=api)
+def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
+    """The steps that follow, as lines for a shell."""
+    data_dir, wait_ms = quoted(restored["data_dir"]), restored["wait_ms"]
+    credentials: Fields = {name: os.environ.get(f"{ENV_PREFIX}_{name.upper()}", "") for name in CREDENTIALS}
+    there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
+    has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
+    first = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set, " if has_tls else ""
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
@@ -548,7 +563,7 @@ def _next(restored: Fields, config: Path, api: str) -> list[str]:
     looks = "; ".join(command_text(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
-        f"{looks}  # check that it is what you expect",
+        f"{looks}  # {first}check that it is what you expect",
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
         f"garbagetruck member add --help  # for each other node: {join}, then add it",
     ]

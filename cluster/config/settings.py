@@ -374,10 +374,11 @@ class StorageSection:
     """This many snapshots, of all nodes together, are kept regardless of age. After a restore, as many of the previous
     incarnation are kept, too."""
     snapshots_max: Annotated[int, whole(1, 10_000, "snapshots")] = 48
-    """At most this many snapshots are kept, apart from those of the previous incarnation."""
+    """At most this many snapshots are kept, apart from those of the previous incarnation. More are thinned out, so
+    that older ones lie further apart."""
     snapshot_age_ms_max: Annotated[int, duration(0, 3_650 * DAY_MS)] = 2 * DAY_MS
     """Between these two counts, older snapshots are deleted. The archive goes back to the oldest snapshot, and a
-    cluster can be restored to any moment since then."""
+    cluster can be restored to any moment since then. So this decides the archive's size."""
     history_retention_ms: Annotated[int, duration(0, 36_500 * DAY_MS)] = 90 * DAY_MS
     """How long the history keeps the outcome of each cleanup. Lowering it deletes the older rows. With `0s` nothing is
     recorded, and the rows that exist stay. The same on every node."""
@@ -397,7 +398,7 @@ class LogSection:
     """The node's log, on standard error."""
 
     level: Annotated[str, choice("debug", "info", "warning", "error")] = "info"
-    """The least severe line that is written."""
+    """The least severe line that is written. Operators' calls are written at every level."""
     format: Annotated[str, choice("auto", "json", "console")] = "auto"
     """`json`: one object a line. `console`: for people. `auto`: `console` on a terminal, else `json`."""
 
@@ -450,6 +451,14 @@ class NodeSettings:
     @property
     def peer_listen(self) -> Address:
         return self.node.peer or self.member.peer
+
+    @property
+    def client_endpoint(self) -> Address:
+        """Where a client reaches this node: with TLS if it has that, and from other machines if they can."""
+        member, tls = self.member, self.api_tls.listen or self.api_tls.certificates_listen
+        if (listen := tls or self.api_listen).is_loopback:
+            return listen
+        return Address((member.raft if member.api.is_loopback else member.api).host, tls.port) if tls else member.api
 
     @property
     def client_listeners(self) -> dict[str, Address]:

@@ -6,15 +6,19 @@ import random
 import shlex
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner, Result
 
 from garbagetruck.cli.app import app
+from garbagetruck.cli.commands import snapshot as snapshot_commands
 from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.backup.recovery.restore import Beginning
+from garbagetruck.cluster.config.values import parse_address
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import pieces
 from garbagetruck.storage.directory import DirectoryStorage
@@ -323,3 +327,30 @@ def test_each_refusal_has_its_exit_code(
     arguments = [each for pair in flags.items() for each in pair]
     assert reported in run("restore", *arguments, "--yes", exits=exits).stderr
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize(
+    ("member", "plain", "tls", "advised"),
+    [
+        ("n1.example.com:7101", "127.0.0.1:7101", {"listen": "[::]:7601"}, "n1.example.com:7601"),
+        ("n1.example.com:7101", "127.0.0.1:7101", {"certificates_listen": "[::]:7651"}, "n1.example.com:7651"),
+        ("127.0.0.1:7101", "127.0.0.1:7101", {"listen": "[::]:7601"}, "raft.example.com:7601"),
+        ("127.0.0.1:7101", "127.0.0.1:7101", {"listen": "127.0.0.1:7401"}, "127.0.0.1:7401"),
+        ("n1.example.com:7101", "127.0.0.1:7101", {}, "127.0.0.1:7101"),
+        ("n1.example.com:80", "[::]:7101", {}, "n1.example.com:80"),
+    ],
+)
+def test_restore_advises_an_endpoint_that_listens(folder, config, monkeypatch, member, plain, tls, advised):
+    settings = snapshot_commands.load(config, []).settings
+    own = replace(settings.member, api=parse_address(member), raft=parse_address("raft.example.com:7301"))
+    settings = replace(
+        settings,
+        cluster=replace(settings.cluster, members=(own,)),
+        node=replace(settings.node, api=parse_address(plain)),
+        api_tls=replace(settings.api_tls, **{key: parse_address(each) for key, each in tls.items()}),
+    )
+    monkeypatch.setattr(snapshot_commands, "load", lambda *_: SimpleNamespace(settings=settings))
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN_FILE", "admin.token")
+    _, looks, resume, _ = json.loads(run("restore", "--from", folder, *ALONE, config).stdout)["next"]
+    assert shlex.split(resume, comments=True)[4:] == ["--endpoints", advised, "--yes"]
+    assert ("GARBAGETRUCK_TLS_AUTHORITY" in looks) == bool(tls)
