@@ -66,10 +66,16 @@ class PlainFiles(Handler):
         if path.parent.resolve() != path.parent:
             raise OSError(f"{path} lies behind a symbolic link; name its real path")
         if self._options.directories and path.is_dir() and not path.is_symlink():
+            size_bytes = sum(map(_size_of, path.rglob("*")))
             shutil.rmtree(path)
         else:
+            size_bytes = _size_of(path)
             path.unlink()
-        return CleanupResult.done()
+        return CleanupResult.done(removed_bytes=size_bytes)
+
+
+def _size_of(path: Path) -> int:
+    return path.stat().st_size if path.is_file() and not path.is_symlink() else 0
 
 
 def _as_on_linux(path: str | Path) -> str:

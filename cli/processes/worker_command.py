@@ -8,6 +8,7 @@
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -27,6 +28,8 @@ STDERR = 2
 TAIL_BYTES_MAX = 360
 """With what is said before it, this fits into the 512 characters of a reason."""
 PIPE_BYTES_MAX = 1 << 20
+REMOVED = re.compile(rb"^CLEANUP_REMOVED_BYTES= *(\d+)$", re.MULTILINE)
+"""The line of standard error with which a command tells a size. The last one counts."""
 MARGIN_MS_MAX = 1_000
 MARGIN_SHARE = 0.05
 """SIGTERM comes two margins before the deadline, and SIGKILL one. The answer has the last."""
@@ -93,6 +96,8 @@ class CommandCleaner:
             except OSError as error:
                 task.failed(f"{self.argv[0]} cannot be started: {error.strerror}", untouched=end.pid is None)
                 return
+        if sizes := REMOVED.findall(tail):
+            task.removed(int(sizes[-1]))
         _answer(task, end, " ".join(tail.decode(errors="ignore").split()))
 
     def _environment(self, task: Task, allowed_ms: int) -> dict[str, str]:

@@ -331,6 +331,8 @@ export interface Task {
   readonly remainingMs: number;
   /** Aborted at the deadline. A function that goes on keeps its slot until it ends. */
   readonly signal: AbortSignal;
+  /** Count bytes that this attempt has deleted or trashed. Calls add up, and do not decide how the task ends. */
+  removed(sizeBytes: number | bigint): void;
   /** Whether a deletion may still start. It is current during synchronous work, too. */
   mayProceed(): boolean;
   /** Nothing was there. */

@@ -29,17 +29,22 @@ function answer(outcome, reason = "", { againInMs, ...fields } = {}) {
 class Task {
   #deadline;
   #record;
+  #sizes;
 
-  constructor(sent, deadline, signal, record) {
+  constructor(sent, deadline, signal, record, sizes) {
     const { path, namespace, resource, generation, fencingToken, idempotencyKey, attempt, clusterId } = sent;
     const identity = sent.kind === "TASK_KIND_OBSERVE" || sent.identity === NOT_OBSERVED ? null : sent.identity;
     Object.assign(this, { path, namespace, resource, generation, identity, fencingToken, idempotencyKey });
     Object.assign(this, { attempt, clusterId, erase: Boolean(sent.erase), signal });
-    [this.#deadline, this.#record] = [deadline, record];
+    [this.#deadline, this.#record, this.#sizes] = [deadline, record, sizes];
   }
 
   get remainingMs() {
     return Math.floor(remainingMs(this.#deadline));
+  }
+
+  removed(sizeBytes) {
+    this.#sizes.push(typeof sizeBytes === "bigint" ? Number(sizeBytes) : sizeBytes);
   }
 
   mayProceed() {
@@ -115,9 +120,19 @@ function describe(thrown) {
   }
 }
 
-async function answerOf(call, read, sent, deadline, signal) {
+/** One size that is no number of bytes makes the sum unknown. It never fails the cleanup. */
+function withSizes(result, sizes, path) {
+  if (!sizes.length) return result;
+  const isSize = (each) => Number.isSafeInteger(each) && each >= 0;
+  const removedBytes = sizes.every(isSize) && sizes.reduce((sum, each) => sum + each);
+  if (isSize(removedBytes)) return { ...result, removedBytes };
+  emitWarning(`the size of ${JSON.stringify(path)} is not reported; give removed() a whole number of bytes`);
+  return result;
+}
+
+async function answerOf(call, read, sent, deadline, signal, sizes) {
   let recorded;
-  const task = new Task(sent, deadline, signal, (each) => (recorded = each));
+  const task = new Task(sent, deadline, signal, (each) => (recorded = each), sizes);
   if (!task.mayProceed()) return answer("NOT_STARTED");
   try {
     let result = await call(task);
@@ -146,7 +161,8 @@ function run(call, sent, deadline) {
     abort.abort(new DOMException("the function was aborted at its deadline", "TimeoutError"));
     setImmediate(resolve); // a function that heeds the signal at once is still in time
   });
-  const ended = answerOf(call, sent.kind === "TASK_KIND_OBSERVE" ? observed : cleaned, sent, deadline, abort.signal);
+  const [read, sizes] = [sent.kind === "TASK_KIND_OBSERVE" ? observed : cleaned, []];
+  const ended = answerOf(call, read, sent, deadline, abort.signal, sizes).then((it) => withSizes(it, sizes, sent.path));
   return { ended, inTime: Promise.race([ended, overdue]).finally(() => clearTimeout(timer)) };
 }
 

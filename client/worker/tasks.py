@@ -18,6 +18,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
+from numbers import Integral
 from queue import SimpleQueue
 from subprocess import CompletedProcess, Popen
 from typing import Any, TypeVar
@@ -35,11 +36,12 @@ _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 
 TEXT_CHARACTERS_MAX = 512
 """Of an identity, and of a reason. A longer reason is cut."""
+BYTES_MAX = 2**53 - 1
 
 logger = logger_of("tasks")
 
 
-@hiding("answer", "clock")
+@hiding("answer", "clock", "sizes")
 @dataclass(slots=True, eq=False, kw_only=True)
 class Task:
     """One thing to delete, or to observe before that.
@@ -69,11 +71,17 @@ class Task:
     """Gives the seconds until the deadline."""
     answer: TaskAnswer | None = field(default=None, repr=False)
     """What was recorded."""
+    sizes: list[int] = field(default_factory=list, repr=False)
+    """What `removed` was given, unchecked."""
 
     @property
     def remaining(self) -> float:
         """The seconds in which a deletion may still start."""
         return max(0.0, self.clock())
+
+    def removed(self, size_bytes: int) -> None:
+        """Count bytes that this attempt has deleted or trashed. Calls add up, and do not decide how the task ends."""
+        self.sizes.append(size_bytes)
 
     def may_proceed(self) -> bool:
         """Whether a deletion may still start. A function that takes long asks before each one."""
@@ -230,7 +238,7 @@ def raised(task: Task, error: BaseException) -> TaskAnswer:
     text = ""
     with suppress(Exception):  # `__str__` is the application's, too
         text = str(error)
-    return failure(f"{type(error).__name__}: {text}" if text else type(error).__name__)
+    return _with_sizes(task, failure(f"{type(error).__name__}: {text}" if text else type(error).__name__))
 
 
 async def _result(function: Function, threads: Threads, task: Task) -> object:
@@ -272,6 +280,23 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
 def cleaned(task: Task, result: object) -> TaskAnswer:
     """The answer to a task whose function has returned `result`. Raises `TypeError` for a generator."""
     _refuse_generator(result)
+    return _with_sizes(task, _ending(task, result))
+
+
+def _with_sizes(task: Task, answer: TaskAnswer) -> TaskAnswer:
+    """One size that is no number of bytes makes the sum unknown. It never fails the cleanup."""
+    if task.sizes and all(map(_is_size, task.sizes)) and (total := sum(map(int, task.sizes))) <= BYTES_MAX:
+        answer.removed_bytes = total
+    elif task.sizes:
+        logger.warning("the size of %r is not reported; give `removed` a whole number of bytes", task.path)
+    return answer
+
+
+def _is_size(value: object) -> bool:
+    return isinstance(value, Integral) and not isinstance(value, bool) and 0 <= int(value) <= BYTES_MAX
+
+
+def _ending(task: Task, result: object) -> TaskAnswer:
     if task.answer is not None:
         return task.answer
     if not task.may_proceed():  # it may have stopped for that reason
@@ -295,7 +320,9 @@ def _problem_in(result: object) -> str:
 def _observed(task: Task, result: object) -> TaskAnswer:
     _refuse_generator(result)
     if task.answer is None:
-        return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=_identity(result))
+        identity, size = _identity(result), getattr(result, "size_bytes", None)  # as of a handler's `SizedIdentity`
+        size_bytes = size if _is_size(size) else None
+        return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=identity, size_bytes=size_bytes)
     if task.answer.outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE:
         return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED)
     if task.answer.outcome in {

@@ -12,6 +12,7 @@ Must not know: how tasks reach a worker, how the worker was chosen.
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar
 
 from typing_extensions import override
@@ -28,6 +29,7 @@ from garbagetruck.cluster.handlers.interface import (
     Keep,
     NotYet,
     ObservationError,
+    SizedIdentity,
     Verdict,
 )
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
@@ -41,6 +43,7 @@ LEADER_SHARE = 0.9
 before the attempt would claim the cleanup and report a failure."""
 EARLIER_S_MAX = 0.1
 """A task ends this much before its attempt, so that the failure can name the worker."""
+BYTES_MAX = 2**53 - 1
 
 
 class StandIn(Handler):
@@ -105,7 +108,8 @@ class Assignment(StandIn):
         assert answer is not None, "observing is never begun"
         match answer.outcome:
             case worker_pb2.TASK_OUTCOME_OBSERVED:
-                return answer.identity
+                is_sized = answer.HasField("size_bytes") and 0 <= answer.size_bytes <= BYTES_MAX
+                return SizedIdentity(answer.identity, answer.size_bytes) if is_sized else answer.identity
             case worker_pb2.TASK_OUTCOME_NOT_YET:
                 raise NotYet(self._reason(answer), again_in_s=_again_in_s(answer))
             case _:
@@ -184,21 +188,23 @@ class Assignment(StandIn):
 
 def result_of(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
     """The result of a task that was begun, and not answered with a keep. `reason` replaces the answer's own."""
+    is_sized = answer.HasField("removed_bytes") and 0 <= answer.removed_bytes <= BYTES_MAX
+    removed_bytes = answer.removed_bytes if is_sized else None
     match answer.outcome:
         case worker_pb2.TASK_OUTCOME_DONE if answer.trash_until_wall_ms:
-            return CleanupResult.trashed(answer.trash_until_wall_ms / 1_000)
+            return CleanupResult.trashed(answer.trash_until_wall_ms / 1_000, removed_bytes=removed_bytes)
         case worker_pb2.TASK_OUTCOME_DONE:
-            return CleanupResult.done()
+            return CleanupResult.done(removed_bytes=removed_bytes)
         case worker_pb2.TASK_OUTCOME_ALREADY_GONE:
             return CleanupResult.already_gone()
         case worker_pb2.TASK_OUTCOME_GOES_ON:
-            return CleanupResult.goes_on(reason)
+            return CleanupResult.goes_on(reason, removed_bytes=removed_bytes)
         case worker_pb2.TASK_OUTCOME_ACCEPTED:
-            return CleanupResult.accepted(reason, again_in_s=_again_in_s(answer))
+            return replace(CleanupResult.accepted(reason, again_in_s=_again_in_s(answer)), removed_bytes=removed_bytes)
         case worker_pb2.TASK_OUTCOME_NOT_YET:
             return CleanupResult.accepted(reason, again_in_s=_again_in_s(answer), put_off=True, untouched=True)
         case _:
-            return _failed(answer, reason)
+            return replace(_failed(answer, reason), removed_bytes=removed_bytes)
 
 
 def _failed(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:

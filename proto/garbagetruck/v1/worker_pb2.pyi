@@ -343,6 +343,8 @@ class TaskAnswer(_message.Message):
     UNTOUCHED_FIELD_NUMBER: _builtins.int
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     DURATION_US_FIELD_NUMBER: _builtins.int
+    REMOVED_BYTES_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task's id."""
     outcome: Global___TaskOutcome.ValueType
@@ -365,6 +367,12 @@ class TaskAnswer(_message.Message):
     """With DONE: the target is in the worker's trash until then, in milliseconds since 1970. The worker purges it."""
     duration_us: _builtins.int
     """For how long the task took up one unit of `concurrency`, in microseconds, rounded up. 0: the worker does not say."""
+    removed_bytes: _builtins.int
+    """With DONE, GOES_ON, ACCEPTED or a failure: the bytes that this attempt alone has deleted, or moved into a trash.
+    Absent, negative, or from 2^53: not known.
+    """
+    size_bytes: _builtins.int
+    """With OBSERVED: the size of the whole target, likewise. It counts if the answer to the deletion is lost."""
     def __init__(
         self,
         *,
@@ -377,12 +385,21 @@ class TaskAnswer(_message.Message):
         untouched: _builtins.bool = ...,
         trash_until_wall_ms: _builtins.int = ...,
         duration_us: _builtins.int = ...,
+        removed_bytes: _builtins.int | None = ...,
+        size_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "removed_bytes", b"removed_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_us", b"duration_us", "identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "retry_after_ms", b"retry_after_ms", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "duration_us", b"duration_us", "identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "removed_bytes", b"removed_bytes", "retry_after_ms", b"retry_after_ms", "size_bytes", b"size_bytes", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__removed_bytes: _TypeAlias = _typing.Literal["removed_bytes"]  # noqa: Y015
+    _WhichOneofArgType__removed_bytes: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
+    _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__removed_bytes) -> _WhichOneofReturnType__removed_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
 
 Global___TaskAnswer: _TypeAlias = TaskAnswer  # noqa: Y015
 

@@ -176,3 +176,10 @@ def test_wrong_usage_is_refused_at_the_start(arguments, reported, tmp_path, monk
     ran = CliRunner().invoke(app, ["worker", "previews", *arguments])
     assert (ran.exit_code, [each.name for each in tmp_path.iterdir()]) == (2, ["plain"])
     assert reported in " ".join(ran.stderr.split())
+
+
+@pytest.mark.parametrize(("said", "sizes"), [("4096", [4_096]), ("-1", []), ("1.5", [])])
+async def test_command_tells_its_size(said, sizes, tmp_path):
+    task = task_of()
+    assert await answer_to(f"set -x; echo CLEANUP_REMOVED_BYTES={said} >&2; exit 0", tmp_path, task) == ("DONE", "")
+    assert task.sizes == sizes
