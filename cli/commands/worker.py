@@ -34,6 +34,15 @@ OUTCOMES = {
 }
 """As `cleanup list` calls them. Every other answer is a failure."""
 OUTCOME_WIDTH = 12
+Concurrency = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=CONCURRENCY_MAX,
+        metavar="N",
+        help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT}, and {FILES_AT_ONCE} without COMMAND.",
+    ),
+]
 
 
 @command(
@@ -41,6 +50,7 @@ OUTCOME_WIDTH = 12
     "worker",
     examples=[
         "garbagetruck worker previews -- ./teardown",
+        "garbagetruck worker stacks --kill-after 5m -- ./destroy",
         "garbagetruck worker releases -- sh -c 'helm uninstall --ignore-not-found --wait \"$CLEANUP_PATH\"'",
         "garbagetruck worker scratch --root /var/scratch --trash 7d",
     ],
@@ -58,31 +68,29 @@ def worker(  # typer reads flags from parameters
     trash: Annotated[
         int | None, duration(help="Without COMMAND: keep what is removed in the root's trash for this long.")
     ] = None,
-    concurrency: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            max=CONCURRENCY_MAX,
-            metavar="N",
-            help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT}, and {FILES_AT_ONCE} without COMMAND.",
-        ),
+    kill_after: Annotated[
+        int | None, duration(help="Time between SIGTERM and SIGKILL for COMMAND. It is a part of attempt_timeout.")
     ] = None,
+    concurrency: Concurrency = None,
 ) -> None:
     """Run a handler's cleanups on this machine.
 
     COMMAND runs once for each cleanup, without a shell, and deletes $CLEANUP_PATH. Its exit code is the answer: 0
     deleted, 196 already gone, 197 accepted, 198 not yet, 199 keep. Any other code is a failure, and is retried. All its
-    processes are killed at the attempt's deadline.
+    processes are killed at the attempt's deadline, which the handler's attempt_timeout sets. They get SIGTERM a second
+    before that, or --kill-after. With that flag they also get it if the worker is stopped or dies.
 
     With --root, COMMAND runs in that folder. Without COMMAND, the worker itself removes files and folders below that
     root.
 
-    SIGTERM and Ctrl-C let the running cleanups end; a second signal kills them.
+    SIGTERM and Ctrl-C let the running cleanups end; a second signal stops them.
     """
     if not argv and (root is None or "--" in context.meta["typed"][1]):
         raise typer.BadParameter("name a COMMAND behind --; or give only --root, to remove files below that folder")
     if root == "":
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
+    if kill_after is not None and not argv:
+        raise typer.BadParameter("needs a COMMAND to stop; leave it out", param_hint="--kill-after")
     if trash:
         _check_trash(trash, has_command=bool(argv))
     if getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE":
@@ -94,7 +102,8 @@ def worker(  # typer reads flags from parameters
     logger.addHandler(notes)
     try:
         opened = None if root is None else open_root(root, name)
-        running = RunningWorker(name, argv, opened, concurrency, partial(_print, invocation.output), trash or 0)
+        on_answer = partial(_print, invocation.output)
+        running = RunningWorker(name, argv, opened, concurrency, on_answer, trash or 0, kill_after)
         raise typer.Exit(call(invocation, running.until_signal))
     except HostError as error:
         fail(f"--root: {error}")

@@ -1,7 +1,7 @@
 """The process between `lease exec`, `run` or `worker` and a command, which keeps that from outliving its deadline.
 
 Duty: start the command and pass signals on. End all that it has started on order, or when the deadline passes
-without a new one. Kill it as soon as the socket to the parent closes.
+without a new one. Kill it as soon as the socket to the parent closes, unless the order was to `LINGER`.
 Invariant: unless it is dismissed or that socket closes, this process exits only after the last process of the command.
 It must not know anything but the standard library: it runs as a script in a bare interpreter, which starts quickly.
 
@@ -39,6 +39,7 @@ SIGNAL_BASE = 128
 
 POLL_S = 0.02
 """How often to poll for the end of processes that are not direct children."""
+PIPE_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 IS_LINUX = sys.platform == "linux"
 IS_FROZEN = bool(getattr(sys, "frozen", False))
@@ -60,6 +61,11 @@ class Order(IntEnum):
     """Kill every process, and exit. The end of the socket means the same."""
     SIGNAL_OTHERS = auto()
     """Send this signal to the processes that `SIGNAL` does not reach, once the command has exited."""
+    LINGER = auto()
+    """The end of the socket means `END`, and SIGKILL is never late for the first deadline.
+
+    The number is the descriptor of a pipe from the command. It is emptied then, in the parent's place.
+    """
 
 
 class GuardianReport(IntEnum):
@@ -136,15 +142,21 @@ class Guardian:
         self._kill_after_ms = kill_after_ms
         self._running = True
         self._ending = False
+        self._input = line
+        self._pipe: int | None = None
+        """That of `LINGER`. It is the input once the parent is gone."""
+        self._kill_by_ms = deadline_ms + kill_after_ms
         self._alarm_ms, self._on_alarm = deadline_ms, self._ask
 
     def serve(self, child_ended: int) -> None:
         """Carry out orders. The descriptor `child_ended` becomes readable with each SIGCHLD."""
         while (has_children := self._reap()) or self._signal_command(0):
             wait_s = min(max(0, self._alarm_ms - now_ms()) / 1_000, CLOCK_CHECK_S_MAX if has_children else POLL_S)
-            readable, _, _ = select.select([self._line, child_ended], [], [], wait_s)
+            readable, _, _ = select.select([self._input, child_ended], [], [], wait_s)
             if child_ended in readable:
                 os.read(child_ended, select.PIPE_BUF)
+            if self._pipe in readable:
+                os.read(self._pipe, PIPE_BYTES_MAX)
             if self._line in readable:
                 if not self._obey(*self._next_order()):
                     return
@@ -156,7 +168,10 @@ class Guardian:
             if message := os.read(self._line, MESSAGE.size):
                 order, number = MESSAGE.unpack(message)
                 return Order(order), number
-        return Order.ABORT, 0
+        if self._pipe is None:
+            return Order.ABORT, 0
+        self._input = self._pipe
+        return Order.END, 0
 
     def _obey(self, order: Order, number: int) -> bool:
         """Returns whether to go on."""
@@ -173,6 +188,8 @@ class Guardian:
                     time.sleep(POLL_S)
                     self._reap()
                 return False
+            case Order.LINGER:
+                self._pipe = number
             case _ if self._ending:
                 pass
             case Order.DEADLINE:
@@ -195,6 +212,8 @@ class Guardian:
         self._ending = True
         self._signal_all(signal.SIGTERM)
         self._alarm_ms, self._on_alarm = now_ms() + self._kill_after_ms, self._begin_killing
+        if self._pipe is not None:
+            self._alarm_ms = min(self._alarm_ms, self._kill_by_ms)
 
     def _begin_killing(self) -> None:
         _report(self._line, GuardianReport.KILLED)

@@ -14,25 +14,25 @@ import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, started, without_credentials
-from garbagetruck.cli.processes.guardian import GuardianReport, Order
+from garbagetruck.cli.processes.guardian import PIPE_BYTES_MAX, GuardianReport, Order
 from garbagetruck.client import Task
 
 STDERR = 2
 TAIL_BYTES_MAX = 360
 """With what is said before it, this fits into the 512 characters of a reason."""
-PIPE_BYTES_MAX = 1 << 20
 REMOVED = re.compile(rb"^CLEANUP_REMOVED_BYTES= *(\d+)$", re.MULTILINE)
 """The line of standard error with which a command tells a size. The last one counts."""
 MARGIN_MS_MAX = 1_000
 MARGIN_SHARE = 0.05
-"""SIGTERM comes two margins before the deadline, and SIGKILL one. The answer has the last."""
+"""SIGKILL comes one margin before the deadline, which leaves time to answer. By default SIGTERM comes one earlier."""
 
 
 class CommandExit(IntEnum):
@@ -75,30 +75,51 @@ class CommandCleaner:
     handler: str
     argv: Sequence[str]
     root: str | None
+    kill_after_ms: int | None = None
+    """From SIGTERM to SIGKILL. None: a margin at the deadline, and no time at all if the worker is stopped or dies."""
+    stopping: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set it to end the running commands. Their tasks fail, and so need not wait for their deadlines."""
 
     async def clean(self, task: Task) -> None:
         now_ms, remaining_ms = guardian.now_ms(), int(task.remaining * 1_000)  # in this order, a pause only shortens
         margin_ms = min(MARGIN_MS_MAX, int(remaining_ms * MARGIN_SHARE))
-        allowed_ms = remaining_ms - 2 * margin_ms
+        kill_after_ms = margin_ms if self.kill_after_ms is None else self.kill_after_ms
+        allowed_ms = remaining_ms - margin_ms - kill_after_ms
+        if self.kill_after_ms and allowed_ms <= 0:
+            problem = f"--kill-after leaves the command nothing of the attempt's {format_remaining(remaining_ms)}"
+            task.failed(f"{problem}; raise the handler's attempt_timeout", untouched=True)
+            return
         end = _End()
-        with _stderr_pipe() as (stderr, tail):
+        with _stderr_pipe() as (reading, stderr, tail):
             try:
                 async with started(
-                    lambda line: guardian.command_line(line, now_ms + allowed_ms, 0, margin_ms, self.argv),
+                    lambda line: guardian.command_line(line, now_ms + allowed_ms, 0, kill_after_ms, self.argv),
                     self._environment(task, allowed_ms),
                     in_foreground=False,
+                    pass_fds=[reading] if self.kill_after_ms else [],
                     cwd=self.root,
                     stdin=subprocess.DEVNULL,
                     stdout=STDERR,  # our standard output is data
                     stderr=stderr,
                 ) as command:
-                    await _follow(command, end)
+                    if self.kill_after_ms:
+                        command.order(Order.LINGER, reading)
+                    stopper = asyncio.create_task(self._stop_when_told(command, end))
+                    try:
+                        await _follow(command, end)
+                    finally:
+                        stopper.cancel()
             except OSError as error:
                 task.failed(f"{self.argv[0]} cannot be started: {error.strerror}", untouched=end.pid is None)
                 return
         if sizes := REMOVED.findall(tail):
             task.removed(int(sizes[-1]))
         _answer(task, end, " ".join(tail.decode(errors="ignore").split()))
+
+    async def _stop_when_told(self, command: Command, end: _End) -> None:
+        await self.stopping.wait()
+        end.problem = "the worker was stopped"
+        command.order(Order.END if self.kill_after_ms else Order.ABORT)
 
     def _environment(self, task: Task, allowed_ms: int) -> dict[str, str]:
         facts = {
@@ -158,8 +179,8 @@ def _answer(task: Task, end: _End, said: str) -> None:
 
 
 @contextmanager
-def _stderr_pipe() -> Iterator[tuple[int, bytearray]]:
-    """A descriptor whose input is copied to our standard error. Afterwards the array holds the end of it."""
+def _stderr_pipe() -> Iterator[tuple[int, int, bytearray]]:
+    """Both ends of a pipe whose input is copied to our standard error. Afterwards the array holds the end of it."""
     loop, tail = asyncio.get_running_loop(), bytearray()
     ours, theirs = os.pipe()
 
@@ -172,7 +193,7 @@ def _stderr_pipe() -> Iterator[tuple[int, bytearray]]:
     os.set_blocking(ours, False)
     loop.add_reader(ours, copy)
     try:
-        yield theirs, tail
+        yield ours, theirs, tail
     finally:
         loop.remove_reader(ours)
         copy()

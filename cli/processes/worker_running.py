@@ -50,15 +50,22 @@ class RunningWorker:
     concurrency: int
     on_answer: Callable[[Task], None]
     trash_ms: int
+    kill_after_ms: int | None = None
 
     async def until_signal(self, truck: Truck) -> Exit:
         loop, received = asyncio.get_running_loop(), list[int]()
-        working = asyncio.create_task(self._work(truck))
+        command = CommandCleaner(self.name, self.argv, self.root.real if self.root else None, self.kill_after_ms)
+        working = asyncio.create_task(self._work(truck, command))
 
         def leave(number: int) -> None:
-            note("killing the running cleanups" if received else "leaving once the running cleanups have ended")
             received.append(number)
-            working.cancel()
+            is_leaving = working.cancelling()
+            if is_leaving and self.argv and not command.stopping.is_set():
+                note("stopping the running commands")
+                command.stopping.set()
+            else:
+                note("killing the running cleanups" if is_leaving else "leaving once the running cleanups have ended")
+                working.cancel()
 
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, leave, number)
@@ -83,17 +90,16 @@ class RunningWorker:
                 working.cancel()
             raise
 
-    async def _work(self, truck: Truck) -> None:
-        root = None if self.root is None else self.root.real
-        work = partial(truck.work, self.name, concurrency=self.concurrency, root=root, on_ready=self._on_ready)
+    async def _work(self, truck: Truck, command: CommandCleaner) -> None:
+        work = partial(truck.work, self.name, concurrency=self.concurrency, root=command.root, on_ready=self._on_ready)
         if self.root is None:
-            await work(partial(self._clean, None, CommandCleaner(self.name, self.argv, None).clean))
+            await work(partial(self._clean, None, command.clean))
             return
         from garbagetruck.cli.processes.worker_files import file_cleaner, root_check
 
         clean = partial(self._clean, root_check(self.root))
         if self.argv:
-            await work(partial(clean, CommandCleaner(self.name, self.argv, root).clean))
+            await work(partial(clean, command.clean))
             return
         async with file_cleaner(self.root, self.name, self.trash_ms) as files:
             await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)

@@ -183,3 +183,79 @@ async def test_command_tells_its_size(said, sizes, tmp_path):
     task = task_of()
     assert await answer_to(f"set -x; echo CLEANUP_REMOVED_BYTES={said} >&2; exit 0", tmp_path, task) == ("DONE", "")
     assert task.sizes == sizes
+
+
+UNLOCKS = "trap 'seq 100000 >&2; sleep 1.2; rm lock; exit 0' TERM; touch lock; sleep 600 & wait"
+"""It needs over a second after SIGTERM, and says more meanwhile than a pipe holds."""
+
+
+def cleaner_of(script, folder, kill_after_ms):
+    return CommandCleaner("previews", ["/bin/sh", "-c", script], str(folder), kill_after_ms)
+
+
+async def test_sigterm_comes_kill_after_earlier(tmp_path):
+    task = task_of(seconds=602)
+    await cleaner_of("trap 'touch told' TERM; sleep 500 & wait", tmp_path, 600_000).clean(task)
+    assert "ran out of time" in task.answer.reason
+    assert task.remaining > 500
+    assert (tmp_path / "told").exists()
+
+
+async def test_kill_after_that_leaves_no_time_starts_nothing(tmp_path):
+    task = task_of(seconds=30)
+    await cleaner_of("touch began", tmp_path, 30_000).clean(task)
+    assert task.answer.untouched
+    assert "--kill-after" in task.answer.reason
+    assert not (tmp_path / "began").exists()
+
+
+async def test_i13_stopped_command_gets_its_time_and_fails(tmp_path):
+    task, cleaner = task_of(), cleaner_of(UNLOCKS, tmp_path, 30_000)
+    running = asyncio.create_task(cleaner.clean(task))
+    await eventually((tmp_path / "lock").exists)
+    cleaner.stopping.set()
+    await running
+    assert task.answer.reason.startswith("the worker was stopped")
+    assert not (tmp_path / "lock").exists()
+
+
+WORKER = """
+import asyncio, sys
+from garbagetruck.cli.processes.worker_command import CommandCleaner
+from garbagetruck.client import Task
+cleaner = CommandCleaner("previews", ["/bin/sh", "-c", sys.argv[1]], None, int(sys.argv[2]))
+asyncio.run(cleaner.clean(Task(path="p", clock=lambda: 600.0)))
+"""
+
+
+async def kill_worker(script, folder, kill_after_ms, once):
+    worker = await asyncio.create_subprocess_exec(sys.executable, "-c", WORKER, script, str(kill_after_ms), cwd=folder)
+    try:
+        await eventually((folder / once).exists, 60)
+    finally:
+        worker.kill()
+        await worker.wait()
+
+
+async def test_command_of_a_killed_worker_gets_its_time(tmp_path):
+    await kill_worker(UNLOCKS, tmp_path, 30_000, once="lock")
+    await eventually(lambda: not (tmp_path / "lock").exists())
+
+
+@pytest.mark.long
+async def test_i1_command_of_a_killed_worker_gets_no_more(tmp_path):
+    await kill_worker(f"trap '' TERM; {ESCAPES}; wait", tmp_path, 100, once="pid")
+    pid = await escaped(tmp_path)
+    await eventually(lambda: has_exited(pid))
+
+
+def test_i1_late_sigterm_does_not_delay_sigkill(tmp_path):
+    """As when the guardian was suspended past its deadline."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.send(guardian.MESSAGE.pack(guardian.Order.LINGER, 0))
+        script = ["/bin/sh", "-c", "sleep 600"]
+        line = guardian.command_line(theirs.fileno(), guardian.now_ms() - 600_000, 1, 600_000, script)
+        ignoring = ["/bin/sh", "-c", "trap '' TERM; exec \"$@\"", "sh", *line]
+        subprocess.run(ignoring, pass_fds=[theirs.fileno()], check=True, timeout=30, process_group=0)
+        assert guardian.MESSAGE.pack(guardian.GuardianReport.KILLED, 0) in ours.recv(1_000)
