@@ -186,6 +186,8 @@ class Features:
     """An attempt that is known to have deleted nothing leaves no embargo."""
     restored_steps = Since(9)
     """After a restore, a cleanup that may keep its resource is asked again before later ones run."""
+    long_claims = Since(9)
+    """A claim may last up to `LONG_CLAIM_MS_MAX`, and a later leader may report on it."""
     stores = Since(9)
     """The state records the stores of each handler that was used: see `stores`."""
     tickets = Since(9)

@@ -776,6 +776,10 @@ class Bounds(Record, frozen=True):
     namespaces_max: int = 1_000
     members_max: int = 15
     claim_ms_max: int = 15 * 60_000
+    """From feature level 9 on, `LONG_CLAIM_MS_MAX` applies instead."""
+
+
+LONG_CLAIM_MS_MAX = 25 * 3_600_000
 
 
 class RequestRecord(Record, frozen=True):

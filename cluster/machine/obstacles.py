@@ -25,6 +25,7 @@ from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
     DUE,
     EMBARGO_MS_MAX,
+    LONG_CLAIM_MS_MAX,
     AnswerKind,
     Claim,
     Hold,
@@ -108,8 +109,9 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if sweep_behind:
         # The brake has not seen all expiries yet, so nobody knows whether this orphan is one of very many.
         return Refused(Reason.SWEEP_BEHIND, "expiries are still being swept", retry_after_ms=0)
-    if not 0 < operation.duration_ms <= state.bounds.claim_ms_max:
-        return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {state.bounds.claim_ms_max}")
+    claim_ms_max = LONG_CLAIM_MS_MAX if state.features.long_claims else state.bounds.claim_ms_max
+    if not 0 < operation.duration_ms <= claim_ms_max:
+        return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {claim_ms_max}")
     if operation.embargo_ms is not None and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
         return Refused(Reason.INVALID_ARGUMENT, f"embargo_ms: must be from 1 to {EMBARGO_MS_MAX}")
     return brakes.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None

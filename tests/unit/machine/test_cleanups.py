@@ -76,11 +76,13 @@ def test_only_one_claim_is_open_at_a_time(log: MachineDriver) -> None:
     refused(log.one(log.claiming("r")), Reason.CLEANUP_NOT_DUE)
 
 
-@pytest.mark.parametrize("duration_ms", [0, -1, 60_001, 1 << 63])
-def test_a_claim_lasts_for_a_bounded_time(log: MachineDriver, duration_ms: int) -> None:
-    log.bounds(Bounds(claim_ms_max=60_000))
-    refused(log.one(log.claiming("r", duration_ms)), Reason.INVALID_ARGUMENT)
-    assert log.claim("r", 60_000).deadline_ms == log.at_ms + 60_000
+@pytest.mark.parametrize(("level", "most_ms"), [(8, 15 * 60_000), (9, 25 * 3_600_000)])
+def test_a_claim_lasts_for_a_bounded_time(level: int, most_ms: int) -> None:
+    log = MachineDriver().begin(level=level)
+    log.release(log.lease("r", cleanup=file("a")).id)
+    for duration_ms in (0, -1, most_ms + 1, 1 << 63):
+        refused(log.one(log.claiming("r", duration_ms)), Reason.INVALID_ARGUMENT)
+    assert log.claim("r", most_ms).deadline_ms == log.at_ms + most_ms
 
 
 def test_claim_of_missing_resource_is_refused(log: MachineDriver) -> None:
