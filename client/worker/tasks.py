@@ -37,6 +37,8 @@ _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 TEXT_CHARACTERS_MAX = 512
 """Of an identity, and of a reason. A longer reason is cut."""
 BYTES_MAX = 2**53 - 1
+CLOCK_CHECK_S_MAX = 1.0
+"""The loop's timers do not count suspend, so a task's clock is read this often."""
 
 logger = logger_of("tasks")
 
@@ -265,13 +267,24 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
     if not task.may_proceed() and inspect.iscoroutine(result):
         result.close()
         raise TimeoutError("the deadline passed before the function's coroutine could start")
-    limit, found = asyncio.timeout(task.remaining), None
+    loop, limit, found = asyncio.get_running_loop(), asyncio.timeout(task.remaining), None
+    timer: asyncio.TimerHandle
+
+    def check_clock() -> None:
+        nonlocal timer
+        if not limit.expired():
+            limit.reschedule(loop.time() + task.remaining)
+            timer = loop.call_later(CLOCK_CHECK_S_MAX, check_clock)
+
+    timer = loop.call_later(CLOCK_CHECK_S_MAX, check_clock)
     try:
         async with limit:
             found = await result
     except TimeoutError:
         if not limit.expired():
             raise
+    finally:
+        timer.cancel()
     if limit.expired():  # also if it swallowed the cancellation: it has not run to its end
         raise TimeoutError("the function was cancelled at its deadline")
     return found
@@ -293,7 +306,7 @@ def _with_sizes(task: Task, answer: TaskAnswer) -> TaskAnswer:
 
 
 def _is_size(value: object) -> bool:
-    return isinstance(value, Integral) and not isinstance(value, bool) and 0 <= int(value) <= BYTES_MAX
+    return not isinstance(value, bool) and isinstance(value, Integral) and 0 <= int(value) <= BYTES_MAX
 
 
 def _ending(task: Task, result: object) -> TaskAnswer:

@@ -3,13 +3,16 @@
 from dataclasses import dataclass
 
 from garbagetruck.cluster.handlers.settings import ATTEMPT_TIMEOUT_MS_MAX
-from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
 
 BATCH_MAX = 256
 """Cleanups in one proposal. The commit queue would cut a larger one in parts."""
 MARGIN_MS = 1_000
 """A claim lasts this much longer than its attempt."""
-assert Bounds().claim_ms_max >= ATTEMPT_TIMEOUT_MS_MAX + MARGIN_MS, "the machine grants the longest claim"
+assert Bounds().claim_ms_max >= ATTEMPT_TIMEOUT_MS_MAX + MARGIN_MS, "every feature level grants such a claim"
+LONG_ATTEMPT_MS_MAX = 24 * 3_600_000
+"""The most that a handler's own table may set."""
+assert LONG_CLAIM_MS_MAX >= LONG_ATTEMPT_MS_MAX + MARGIN_MS, "the machine grants the longest claim"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from garbagetruck.cluster.config.executor import LONG_ATTEMPT_MS_MAX
 from garbagetruck.cluster.config.values import (
     ADDRESS,
     NAME,
@@ -126,7 +127,7 @@ LIMITS: Mapping[str, ValueKind[Any]] = {
     "slots": whole(1, SLOTS_MAX),
     "rate": ValueKind("rate", "", _parse_rate, _unparse_rate),
     "burst": whole(1, BURST_MAX),
-    "attempt_timeout": ATTEMPT_TIMEOUT,
+    "attempt_timeout": duration(ATTEMPT_TIMEOUT_MS_MIN, LONG_ATTEMPT_MS_MAX),
     "attempts": whole(1, ATTEMPTS_MAX),
     "embargo": duration(0, EMBARGO_MS_MAX),
     "embargo_after_success": SWITCH,

@@ -2,5 +2,6 @@
 
 `handler.py` names targets, `roster.py` holds the connected workers and their tasks, `assignment.py` turns one attempt
 into tasks, `pace.py` says how many a quick worker gets ahead, and `dispatch.py` matches waiting cleanups with workers.
-All of it is in the leader's memory: only claims and reports are durable.
+All of it is in the leader's memory: only claims and reports are durable. `inherited.py` takes the answers
+to the tasks of earlier leaders.
 """

@@ -5,7 +5,8 @@ Invariants:
 - The worker answers `observe` first, so nothing is claimed for a worker that is not there. One that observes nothing is
   not asked while it is sent attempts ahead, since it has then just finished others.
 - The worker that observes also cleans, so whether it fences is known before the claim.
-- Only a begun task can count as deleted (I13). Silence after Begin is a failure, and only once its time is over.
+- Only a begun task can count as deleted (I13). Silence after Begin is a failure, and only once its time is over,
+  however long that is: a worker that is cut off may still be deleting.
 
 Must not know: how tasks reach a worker, how the worker was chosen.
 """
@@ -43,6 +44,8 @@ LEADER_SHARE = 0.9
 before the attempt would claim the cleanup and report a failure."""
 EARLIER_S_MAX = 0.1
 """A task ends this much before its attempt, so that the failure can name the worker."""
+DRIFT_SHARE = 0.001
+"""At least this share of an attempt is not granted. Over hours, a worker's clock may fall behind by seconds."""
 BYTES_MAX = 2**53 - 1
 
 
@@ -121,11 +124,13 @@ class Assignment(StandIn):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         task = self._task(worker_pb2.TASK_KIND_CLEAN, call.parameters)
         message = task.message
+        message.id = claim_task_id(call.generation, call.fencing_token, call.idempotency_key)
         message.identity, message.fencing_token, message.attempt = call.identity, call.fencing_token, call.attempt
         message.idempotency_key, message.cluster_id, message.erase = call.idempotency_key, call.cluster_id, call.erase
         message.within_kept = call.within_kept[len(call.target) - len(message.path) :]  # a target ends with its path
         earlier_s = min(EARLIER_S_MAX, call.remaining_s() / 4)
-        task.remaining_s = lambda: call.remaining_s() - earlier_s if call.may_proceed() else 0.0
+        withheld_s = max(earlier_s, call.remaining_s() * DRIFT_SHARE)
+        task.remaining_s = lambda: call.remaining_s() - withheld_s if call.may_proceed() else 0.0
         time_s = call.remaining_s() - earlier_s
         try:
             answer = await self._ask(task, min(BEGIN_WITHIN_S, time_s), time_s)
@@ -179,11 +184,20 @@ class Assignment(StandIn):
         return _failed(answer, self._reason(answer))
 
     def _reason(self, answer: worker_pb2.TaskAnswer) -> str:
-        reason = "".join(each if each.isprintable() else " " for each in answer.reason[:ERROR_CHARACTERS_MAX])
-        return f"worker {self._worker.offer.name}: {reason.strip() or 'it gave no reason'}"
+        return reason_of(answer, f"worker {self._worker.offer.name}")
 
     def _not_started(self) -> NotStarted:
         return NotStarted(f"worker {self._worker.offer.name} did not begin the cleanup")
+
+
+def claim_task_id(generation: int, token: int, idempotency_key: str) -> str:
+    """The id of the CLEAN task under a claim. The key tells it from the tasks of other clusters."""
+    return f"{generation:x}.{token:x}.{idempotency_key}"
+
+
+def reason_of(answer: worker_pb2.TaskAnswer, who: str) -> str:
+    reason = "".join(each if each.isprintable() else " " for each in answer.reason[:ERROR_CHARACTERS_MAX])
+    return f"{who}: {reason.strip() or 'it gave no reason'}"
 
 
 def result_of(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:

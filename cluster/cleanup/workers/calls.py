@@ -22,6 +22,8 @@ from typing_extensions import override
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
+from garbagetruck.cluster.cleanup.ledger import ProposalError
+from garbagetruck.cluster.cleanup.workers.inherited import inherited_report
 from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded, Starting
 from garbagetruck.cluster.gateway import PeerUnreachable, WorkerCalls, WorkerRefused
 from garbagetruck.cluster.machine.features import Features
@@ -102,9 +104,20 @@ class NodeWorkerCalls(WorkerCalls):
             case worker_pb2.BeginRequest():
                 return roster.begin(request, grant)
             case worker_pb2.AnswerRequest():
-                return roster.answer(request, grant)
+                return await self._take_answers(request, grant)
             case _:
                 return self._executor.listing.response()
+
+    async def _take_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
+        roster = self._executor.roster
+        others = [each for each in request.answers if not roster.has_task(request.worker_id, each.task_id, grant)]
+        response = roster.answer(request, grant)
+        if reports := [report for each in others if (report := inherited_report(self._machine, each, grant))]:
+            try:
+                await self._executor.listing.ledger.propose(reports)
+            except ProposalError as error:
+                raise NoLeader(f"the answers could not be recorded: {error}") from error
+        return response
 
     async def _relay(self, leader_id: str, request: Message, grant: Grant, timeout_s: float) -> Message:
         self._check_leader_understands(leader_id)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment, NoWorker, StandIn
@@ -153,7 +154,7 @@ class Dispatcher:
             return
         lines = {key: while_room(key, each) for key, each in self._ledger.waiting(name, host).items()}
         for resource in choose(lines, more):
-            covering = [each for each in available if _covers(each, resource)]
+            covering = [each for each in available if covers(each.grant, resource)]
             if worker := max(filter(takes_more, covering), key=_readiness, default=None):
                 yield self._assign(registered, worker, resource)
             elif not covering and self._without_worker < WITHOUT_WORKER_MAX:
@@ -220,9 +221,9 @@ def _match(resource: Resource, registered: Registered, stand_in: StandIn, releas
     return Match(resource, Registered(registered.settings, stand_in), release)
 
 
-def _covers(worker: Worker, resource: Resource) -> bool:
+def covers(grant: Grant, resource: Resource) -> bool:
     assert resource.cleanup is not None, "a due resource has a cleanup"
-    return worker.grant.covers(resource.namespace, resource.name) and worker.grant.may_clean(resource.cleanup.target)
+    return grant.covers(resource.namespace, resource.name) and grant.may_clean(resource.cleanup.target)
 
 
 def _readiness(worker: Worker) -> tuple[bool, bool, int]:

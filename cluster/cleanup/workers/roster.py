@@ -94,6 +94,8 @@ class Worker:
     """Ids that it has just answered, each with the time until which a Poll that lists it counts as overtaken."""
     pace: Pace = field(default_factory=Pace)
     contested_until_s: float = 0.0
+    busy_until_s: float = 0.0
+    """Until then, the tasks that it brought along may be within their deadlines."""
     poll: asyncio.Event | None = None
     """Ends its open Poll."""
     absence: asyncio.TimerHandle | None = None
@@ -119,7 +121,8 @@ class Worker:
     @property
     def is_available(self) -> bool:
         """False while it is contested, or while calls that have overrun their deadlines fill it."""
-        return not self.is_contested and (self.attempts > 0 or self.free > 0)
+        is_sound = self.attempts > 0 or self.free > 0 or self.busy_until_s > asyncio.get_running_loop().time()
+        return is_sound and not self.is_contested
 
     def note_held(self, task_ids: Iterable[str]) -> None:
         self._forget_ended(asyncio.get_running_loop().time())
@@ -190,7 +193,7 @@ class Roster:
         Return None if it was begun, and not answered in time.
         """
         loop = asyncio.get_running_loop()
-        task_id = task.message.id = f"{self._id_prefix}-{next(self._numbers)}"
+        task_id = task.message.id = task.message.id or f"{self._id_prefix}-{next(self._numbers)}"
         worker.tasks[task_id] = self._tasks[worker.key, task_id] = task
         present = self._workers.get(worker.key) is worker
         task.timer = loop.call_later(begin_within_s if present else 0, task.time_out, loop.time() + answer_within_s)
@@ -250,6 +253,9 @@ class Roster:
         self._note_ended(key, [each.task_id for each in request.answers])
         return worker_pb2.AnswerResponse()
 
+    def has_task(self, worker_id: str, task_id: str, grant: Grant) -> bool:
+        return ((grant.name, worker_id), task_id) in self._tasks
+
     def _require_open(self) -> None:
         if not self._id_prefix:
             raise NotLeader("this node does not lead")
@@ -296,6 +302,9 @@ class Roster:
             raise Overloaded(f"the leader has {WORKERS_MAX} workers already; stop some, and raise their concurrency")
         worker = Worker((grant.name, request.worker_id), request, grant)
         worker.contested_until_s = others[0].contested_until_s if others else 0.0
+        if request.held and (registered := self._registry.find(request.handler)) is not None:
+            timeout_ms = registered.settings.attempt_timeout_ms or 0
+            worker.busy_until_s = asyncio.get_running_loop().time() + timeout_ms / 1_000
         self._workers[worker.key] = worker
         self._by_host.setdefault(request.handler, {}).setdefault(request.host, []).append(worker)
         _log.info("worker_connected", **_names(request), grant=grant.name or None)

@@ -77,7 +77,8 @@ class WorkerServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Answer(self, request, context):
-        """Reports how tasks ended. An answer to a task that is over is ignored.
+        """Reports how tasks ended. An answer to a task that is over is ignored. From feature level 9 on, a CLEAN task may also
+        be answered to a later leader, until its time is over.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

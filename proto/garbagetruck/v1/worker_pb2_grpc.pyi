@@ -38,7 +38,9 @@ class WorkerServiceStub:
     Begin: _aio.UnaryUnaryMultiCallable[_worker_pb2.BeginRequest, _worker_pb2.BeginResponse]
     """Asks for permission to run CLEAN tasks. A worker must not touch a target without it."""
     Answer: _aio.UnaryUnaryMultiCallable[_worker_pb2.AnswerRequest, _worker_pb2.AnswerResponse]
-    """Reports how tasks ended. An answer to a task that is over is ignored."""
+    """Reports how tasks ended. An answer to a task that is over is ignored. From feature level 9 on, a CLEAN task may also
+    be answered to a later leader, until its time is over.
+    """
 
 class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
     """The leader decides every cleanup, and gives it to one worker as two tasks: OBSERVE before the claim, and CLEAN under
@@ -82,6 +84,8 @@ class WorkerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _worker_pb2.AnswerRequest,
         context: _aio.ServicerContext[_worker_pb2.AnswerRequest, _abc.Awaitable[_worker_pb2.AnswerResponse]],
     ) -> _abc.Awaitable[_worker_pb2.AnswerResponse]:
-        """Reports how tasks ended. An answer to a task that is over is ignored."""
+        """Reports how tasks ended. An answer to a task that is over is ignored. From feature level 9 on, a CLEAN task may also
+        be answered to a later leader, until its time is over.
+        """
 
 def add_WorkerServiceServicer_to_server(servicer: WorkerServiceServicer, server: _aio.Server) -> None: ...

@@ -331,3 +331,13 @@ async def test_handlers_are_typed_records(truck, node):
         "web-3/1",
         (AbsentHost("h", 2),),
     )
+
+
+async def test_i1_function_is_cancelled_after_a_suspend(leader, truck, clock, monkeypatch):
+    async def suspended(task):
+        clock.advance(601)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("garbagetruck.client.worker.tasks.CLOCK_CHECK_S_MAX", 0.01)
+    async with working(truck, suspended):
+        assert "cancelled at its deadline" in (await leader.ask()).reason

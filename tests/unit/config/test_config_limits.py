@@ -58,7 +58,7 @@ def test_malformed_rate_is_refused_with_example(rate: object) -> None:
         ('embargo = "9999h"', "embargo", "out of bounds"),
         ("attempts = 0", "attempts", ""),
         ("attempts = 1001", "attempts", ""),
-        ('attempt_timeout = "1h"', "attempt_timeout", ""),
+        ('attempt_timeout = "25h"', "attempt_timeout", "out of bounds"),
         ("burst = 5", "burst", "give `rate`, too"),
         ('rate = "1/s"\nburst = 0', "burst", ""),
         ('rate = "fast"', "rate", "is not a rate"),
