@@ -2,16 +2,18 @@
 
 import datetime as dt
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from typing import Annotated, Any
+from itertools import groupby
+from typing import Annotated, Any, NoReturn
 
 import typer
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in, read_cleanups
@@ -28,7 +30,16 @@ from garbagetruck.cli.arguments.flags import (
     moment,
     read_choices,
 )
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, fetch, print_listing, with_namespace
+from garbagetruck.cli.calling import (
+    PAGE_ITEMS_MAX,
+    across_namespaces,
+    call,
+    client_of,
+    fetch,
+    print_listing,
+    together,
+    with_namespace,
+)
 from garbagetruck.cli.commands import history
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
@@ -36,7 +47,7 @@ from garbagetruck.cli.output.advice import ERASING, TO_ERASE, advised, completed
 from garbagetruck.cli.output.events import time_or_cluster_time
 from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_one
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
-from garbagetruck.client.errors import GarbageTruckError, Refused
+from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
 from garbagetruck.client.world import user_at_host
 
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
@@ -473,12 +484,16 @@ class SettleReport:
             self.settled += 1
             if self.retargeted is not None:
                 self.retargeted.append(_move(each))
-        elif error.reason in CHANGED:
+        else:
+            self.count_refusal(each.resource, error.reason, str(error))
+
+    def count_refusal(self, resource: str, reason: str, message: str) -> None:
+        if reason in CHANGED:
             self.changed += 1
         else:
             self.refused += 1
             if len(self.refusals) < REFUSALS_SHOWN_MAX:
-                self.refusals.append({"resource": each.resource, "reason": error.reason, "message": str(error)})
+                self.refusals.append({"resource": resource, "reason": reason, "message": message})
 
 
 @command(
@@ -637,14 +652,33 @@ def _describe_move(move: Fields) -> str:
         'garbagetruck cleanup discard uploads/42 --reason "removed by hand" --yes',
         "garbagetruck cleanup discard --handler http --error-contains refused --dry-run",
         'garbagetruck cleanup discard --prefix uploads/ --older-than 7d --reason "bucket is gone" --yes',
+        'garbagetruck cleanup discard --host web-3-5f0c1a9e7b2d4c68 --reason "its disk is gone"',
     ],
 )
-def discard(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: Actor = "") -> None:
-    """Give up dead letters, and leave their targets.
+def discard(
+    invocation: Bulk,
+    context: typer.Context,
+    resource: MaybeName = "",
+    *,
+    reason: Reason = "",
+    actor: Actor = "",
+    host: Annotated[str, chooser(metavar="ID", help="Instead: everything on this host, which is gone for good.")] = "",
+) -> None:
+    """Give up dead letters, or a host that is gone.
 
-    The resource is forgotten, and is never cleaned. One that has a hold is refused.
+    The resource is forgotten, and its target is never cleaned. One that has a hold is refused.
+
+    --host gives up the host's resources in every state, and without -n in every namespace. Timers and tickets end. It
+    leaves what is held, is still renewed or has a cleanup elsewhere, and refuses a host whose worker is connected.
     """
     who = actor or user_at_host()
+    if host:
+        if resource or any(getattr(invocation, flag) for flag in (*FILTERS, "limit", "request_id")):
+            raise typer.BadParameter("chooses by itself; only -n narrows it", param_hint="--host")
+        if not reason.strip() and not invocation.dry_run:
+            raise typer.BadParameter("is required to give up a host; say why", param_hint="--reason")
+        is_named = getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE"
+        _discard_host(replace(invocation, all_namespaces=not is_named), host, reason, who)
     if _is_bulk(invocation, resource):
         if not reason and not invocation.dry_run:
             raise typer.BadParameter("is required to discard several dead letters", param_hint="--reason")
@@ -723,6 +757,8 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
         will = f"retargeted; for example, {_describe_move(_move(found[0]))}. {OLD_STAYS.removesuffix('.')}"
     elif retarget:
         note(f"No such dead letter of namespace {invocation.namespace} has a new target; -n names another namespace.")
+    elif not found:
+        _tell_why_none(invocation, verdict)
     if invocation.dry_run:
         rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")
@@ -753,6 +789,14 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
         _tell_of_erasures(invocation, found, report)
     left = report.refused or (report.more and invocation.all and not invocation.limit)
     raise typer.Exit(Exit.REFUSED if left else Exit.DONE)
+
+
+def _tell_why_none(invocation: Bulk, verdict: Verdict) -> None:
+    which = "resources without a lease" if verdict is Verdict.NOW else "dead letters"
+    note(f"Nothing matches: only {which} of namespace {invocation.namespace} are chosen.")
+    note(f"{advised(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
+    if verdict is Verdict.ABANDONED and HOST_FORM.fullmatch(invocation.error_contains):
+        note(f"To give up everything on that host, write --host {invocation.error_contains} instead.")
 
 
 def _tell_of_erasures(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
@@ -799,3 +843,102 @@ def _print_report(invocation: Invocation, report: SettleReport) -> None:
         note(f"and {report.refused - len(report.refusals):,} more")
     if report.more:
         note("There are more: repeat the command, or raise --limit.")
+
+
+# -- discard --host ----------------------------------------------------------------------------------------------------
+
+HOST_CALLS_MAX = 50
+HOSTS_SHOWN_MAX = 10
+HEARTBEAT_TTL_MS_MAX = 3_600_000
+"""A longer lease is a timer even after a renewal: a person has extended it."""
+HOST_COLUMNS = (Column("NAMESPACE"), Column("RESOURCE"), Column("STATE"), Column("TARGET"))
+
+
+def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoReturn:
+    found = call(invocation, lambda truck: _find_on_host(truck, invocation, host))
+    report, going = SettleReport(Verdict.ABANDONED.value, len(found), more=False), list[Resource]()
+    for each in found:
+        if refusal := _why_it_stays(replace(invocation, namespace=each.namespace), each, host):
+            report.count_refusal(each.name, *refusal)
+        else:
+            going.append(each)
+    groups = Counter(f"{each.state} in {each.namespace}" for each in going)
+    parts = [*(f"{count:,} {group}" for group, count in groups.items()), f"{report.refused:,} more will stay"]
+    chosen = f"{counted(len(going), 'resource')} of host {host} ({', '.join(parts)})"
+    if invocation.dry_run:
+        print_list(invocation.output, "resources", [*map(shapes.to_json, going)], HOST_COLUMNS, "resource")
+        note(*(f"{each['resource']}: {each['message']}" for each in report.refusals))
+        note(f"{chosen} would be {EFFECTS[Verdict.ABANDONED]}. Nothing was changed.")
+        raise typer.Exit(Exit.DONE)
+    if going:
+        invocation.confirm(f"{chosen} will be {EFFECTS[Verdict.ABANDONED]}.")
+
+    async def give_up(truck: Truck, each: Resource) -> None:
+        name, generation = each.name, each.generation
+        try:
+            if each.state in (ResourceState.LIVE, ResourceState.ORPHANED):
+                await truck.resources.forget(name, reason=reason, generation=generation, force=bool(each.leases))
+            else:  # unlike `forget`, this can wait for a running attempt
+                await truck.cleanups.settle(name, Verdict.ABANDONED, reason=reason, actor=actor, generation=generation)
+            report.settled += 1
+        except Refused as error:
+            report.count_refusal(name, error.reason, str(error))
+
+    async def work(some: Iterable[Resource], truck: Truck) -> None:
+        for batch in batched(some, HOST_CALLS_MAX):
+            await together(give_up(truck, each) for each in batch)
+
+    try:
+        for namespace, some in groupby(going, lambda each: each.namespace):
+            call(replace(invocation, namespace=namespace), partial(work, some))
+    finally:
+        _print_report(invocation, report)
+    raise typer.Exit(Exit.REFUSED if report.refused else Exit.DONE)
+
+
+async def _find_on_host(truck: Truck, invocation: Bulk, host: str) -> list[Resource]:
+    """The host's resources with their leases, namespace by namespace. If there are none, it says why."""
+    if any(worker.host == host for each in await truck.handlers() for worker in each.workers):
+        fail(f"host {host} is not gone: its worker is connected, and cleans it; stop that first", Exit.PRECONDITION)
+    found, known = list[Resource](), set[str]()
+    names = [each.name async for each in truck.namespaces.list()] if invocation.all_namespaces else []
+    for name in names or [invocation.namespace]:
+        async with client_of(replace(invocation, namespace=name)) as there:
+            async for each in there.resources.list(page_size=PAGE_ITEMS_MAX):
+                known.update(hosts := _hosts_of(each))
+                if host in hosts:
+                    with suppress(ResourceNotFound):
+                        found.append(await there.resources.get(each.name) if each.lease_count else each)
+    if not found:
+        others = sorted(known - {""}, key=lambda each: (not each.startswith(host), each))[:HOSTS_SHOWN_MAX]
+        hint = f"these hosts have resources: {', '.join(others)}" if others else "no host has any resources"
+        if not HOST_FORM.fullmatch(host):
+            fail(f"--host: {host!r} is not the whole id of a host; {hint}", Exit.USAGE)
+        where = "any namespace that you may see" if names else f"namespace {invocation.namespace}"
+        note(f"Nothing matches: host {host} has no resource in {where}; {hint}.")
+    return found
+
+
+def _hosts_of(resource: Resource) -> set[str]:
+    """Where the cleanups that are left would run. The empty id stands for anywhere else."""
+    if resource.cleanup is None:
+        return set()
+    left = [(each.cleanup, each.target) for each in resource.steps if not each.done]
+    left = left or [(resource.cleanup, resource.target)]
+    return {cleanup.parameters.get("host", "") if target.startswith("worker:") else "" for cleanup, target in left}
+
+
+def _why_it_stays(invocation: Invocation, resource: Resource, host: str) -> tuple[str, str] | None:
+    """The reason and the message of a refusal, if the operator has to decide on this resource by itself."""
+    forget = advised(invocation, "resource forget --force --reason 'given up'", resource.name)
+    if resource.holds:
+        unhold = advised(invocation, "resource unhold", resource.name, resource.holds[0].id)
+        return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
+    if _hosts_of(resource) != {host}:
+        return "CLEANUP_CONFLICT", f"it stays, because it has a cleanup elsewhere, too; {forget} gives up all of them"
+    is_renewed = (resource.expected_end is not None and resource.expected_end.kind == "lease") or any(
+        each.session_id or (each.renewed_ms > each.created_ms and each.ttl_ms <= HEARTBEAT_TTL_MS_MAX)
+        for each in resource.leases  # a pause or a longer timer hides these from the expected end
+    )
+    remedy = f"repeat the command when that lease has ended, or run {forget}"
+    return ("RESOURCE_IN_USE", f"it stays, because a program may still renew it; {remedy}") if is_renewed else None

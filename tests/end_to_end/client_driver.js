@@ -26,9 +26,6 @@ const FUNCTIONS = {
   accepted: atFirst((task) => task.accepted("it was asked", { againInMs: 1 })),
   goes_on: atFirst((task) => task.goesOn()),
   trashed: (task) => task.erase || task.trashed(new Date(1_800_000_000_500)),
-  sized: (task) => [task.removed(1000), task.removed(24n)],
-  empty: (task) => task.removed(0),
-  odd_size: (task) => [task.removed(1000), task.removed(-1)],
   not_yet: atFirst((task) => task.notYet("it is busy", { againInMs: 1 })),
   async raises(task) {
     task.alreadyGone();
