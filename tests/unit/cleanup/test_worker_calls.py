@@ -62,6 +62,30 @@ async def test_relayed_poll_brings_tasks_and_refusals(follower):
     assert (caught.value.reason, caught.value.field) == ("UNKNOWN_HANDLER", "handler")
 
 
+@pytest.mark.parametrize(
+    ("seen", "said", "counted"),
+    [
+        ({}, {"removed_bytes": 7}, (7, 0)),
+        ({"size_bytes": 9}, {}, (9, 0)),
+        ({}, {"removed_bytes": 0}, (0, 0)),
+        ({}, {}, (0, 1)),
+    ],
+)
+async def test_relayed_answer_brings_its_size(follower, seen, said, counted):
+    async def relay(task, outcome, more):
+        answer = worker_pb2.TaskAnswer(task_id=task.id, outcome=f"TASK_OUTCOME_{outcome}", identity="v1", **more)
+        await follower.poll(worker_pb2.AnswerRequest(worker_id=worker.id, answers=[answer]))
+
+    follower.place.orphan()
+    worker = await follower.place.join()
+    await relay(await worker.take(), "OBSERVED", seen)
+    task = await worker.take()
+    assert worker.begin(task)
+    await relay(task, "DONE", said)
+    await follower.place.until_over("p")
+    assert [(each.deleted_bytes, each.unknown_sizes) for each in follower.place.machine.removed()] == [counted]
+
+
 async def test_poll_ends_at_the_leader_when_its_caller_hangs_up(follower):
     await follower.poll()
     polling = follower.poll()
