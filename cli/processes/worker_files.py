@@ -68,6 +68,8 @@ class FileCleaner:
 
 
 def _answer(task: Task, result: CleanupResult) -> None:
+    if result.removed_bytes is not None:
+        task.removed(result.removed_bytes)
     if result.verdict is Verdict.ALREADY_GONE:
         task.already_gone()
     elif result.verdict is Verdict.GOES_ON:

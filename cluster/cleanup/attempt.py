@@ -70,7 +70,7 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import containers
-from garbagetruck.cluster.machine.model import ALREADY_GONE, ReportResult, Resource, ResourceState, is_seen
+from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
 from garbagetruck.cluster.machine.sentences import MADE_AGAIN, TARGET_MOVED
@@ -83,6 +83,10 @@ STILL_UNDECIDED = (
 MAY_BE_IN_USE = (
     f"{MADE_AGAIN}, so it stays; if nobody needs it, run `garbagetruck cleanup retry`, and otherwise "
     "`garbagetruck cleanup discard`"
+)
+SHORT_ATTEMPT_MS_MAX = Bounds().claim_ms_max - MARGIN_MS
+BEFORE_LONG_CLAIMS = (
+    "an attempt_timeout of 15 minutes or more needs version 0.4 on every member; finish the upgrade, or lower it"
 )
 STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
@@ -168,6 +172,8 @@ class Attempt:
         self._is_kept = self._context.ledger.is_kept(self._spec.target)
         if self._is_kept and self._registered.may_keep(self.parameters) is False:
             self.operation = keep_of(self._resource)
+        elif self.timeout_ms > SHORT_ATTEMPT_MS_MAX and not self._context.ledger.features().long_claims:
+            self._postpone(NotYet(BEFORE_LONG_CLAIMS))
         elif (failure := self._verify()) is not None:
             self._decide(failure)
         else:

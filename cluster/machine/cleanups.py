@@ -137,6 +137,7 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     if operation.lifts_embargo:
         resources.lift_embargo(state, resource, made.token)
     if result in OUTCOMES:
+        _shorten_embargo(state, resource, made)
         return _report_gone(state, operation, resource, made)
     error = sentences.given(_cut(operation.error))
     again_in_ms = _bounded(operation.again_in_ms)
@@ -162,6 +163,14 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
         changed = _wait_again(state, resource, made, error, failed=False)
         return CleanupReported(changed.state, changed.due_ms)
     return _report_failure(state, operation, resource, made, error)
+
+
+def _shorten_embargo(state: State, resource: Resource, made: Claim) -> None:
+    """A long attempt that has succeeded early is over, so its embargo counts from now."""
+    embargo, spare_ms = state.embargoes.rows.get(resource.key), made.deadline_ms - state.clock_ms
+    if embargo and embargo.token == made.token and state.features.long_claims and spare_ms > state.bounds.claim_ms_max:
+        resources.lift_embargo(state, resource, made.token)
+        resources.extend_embargo(state, resource, embargo.until_ms - spare_ms, made.token)
 
 
 def _report_failure(

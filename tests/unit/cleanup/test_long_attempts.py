@@ -9,7 +9,9 @@ from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.workers.calls import NodeWorkerCalls
 from garbagetruck.cluster.config.tables import parse_handler
 from garbagetruck.cluster.machine.model import CleanupOutcome, ResourceState
+from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.v1 import worker_pb2
+from tests.support.machine_driver import MachineDriver, refused
 from tests.unit.cleanup.workplace import workplace
 
 MINUTE_S, HOUR_S = 60, 3_600
@@ -101,3 +103,28 @@ async def test_worker_with_an_earlier_leaders_task_is_not_missing(place):
     assert (place.facts().waiting, place.facts().waiting_for_worker) == (1, 0)
     await place.pass_s(2 * HOUR_S, 10 * MINUTE_S)
     assert place.facts().waiting_for_worker > 0
+
+
+@pytest.mark.parametrize(("outcomes", "minutes"), [(["DONE"], 20), (["FAILED", "DONE"], 139)])
+async def test_i1_embargo_counts_from_a_success_only(place, outcomes, minutes):
+    worker = await place.join()
+    for outcome in outcomes:
+        await worker.clean(outcome)
+        await place.turns()
+        if outcome == "FAILED":
+            place.ledger.advance(MINUTE_S * 1_000)
+    refusal = refused(place.driver.one(place.driver.acquiring("p")), Reason.RESOURCE_BEING_CLEANED)
+    assert refusal.retry_after_ms // 60_000 == minutes
+
+
+async def test_mixed_cluster_says_why_it_waits():
+    async with workplace(driver=MachineDriver().begin(level=8), attempt_timeout_ms=HOUR_S * 1_000) as place:
+        place.orphan()
+        worker = await place.join()
+        await place.turns()
+        obstacle = place.machine.held_back(place.find("p"), 0)
+        assert "needs version 0.4 on every member" in obstacle.description
+        place.driver.upgrade()
+        await place.pass_s(2)
+        await worker.clean()
+        await place.until_over("p")

@@ -135,7 +135,7 @@ class Hand:
 
 
 @asynccontextmanager
-async def workplace(absent_max="7d", **limits):
+async def workplace(absent_max="7d", driver=None, **limits):
     registry = HandlerRegistry(
         [
             Registered(
@@ -145,7 +145,7 @@ async def workplace(absent_max="7d", **limits):
             for name in ("carts", "scratch")
         ]
     )
-    place, errors = Workplace(registry, MachineDriver().begin()), []
+    place, errors = Workplace(registry, driver or MachineDriver().begin()), []
     await registry.start()
     place.executor = CleanupExecutor(
         node_id="n1",

@@ -1,10 +1,13 @@
 """How a function's sizes become a part of its answer."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from garbagetruck.cli.processes.worker_files import FileCleaner
 from garbagetruck.client.worker.tasks import Task, Threads, clean_with, observe_with
 from garbagetruck.cluster.cleanup.workers.assignment import result_of
-from garbagetruck.cluster.handlers.interface import SizedIdentity, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, SizedIdentity, Verdict
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
 
@@ -52,3 +55,12 @@ def test_leader_drops_bad_size(size):
 async def test_observed_size_is_answered(identity, fields):
     answer = await answer_of(observe_with, lambda task: identity)
     assert answer == TaskAnswer(outcome="TASK_OUTCOME_OBSERVED", identity="v1", **fields)
+
+
+@pytest.mark.parametrize("size", [None, 0, 7])
+async def test_file_worker_passes_sizes_on(size):
+    async def clean(call):
+        return CleanupResult.done(removed_bytes=size)
+
+    cleaner = FileCleaner(SimpleNamespace(clean=clean, canonical_target=str))
+    assert result_of(await answer_of(clean_with, cleaner.clean), "").removed_bytes == size
