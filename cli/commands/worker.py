@@ -68,6 +68,9 @@ def worker(  # typer reads flags from parameters
     trash: Annotated[
         int | None, duration(help="Without COMMAND: keep what is removed in the root's trash for this long.")
     ] = None,
+    free_space_min: Annotated[
+        str, typer.Option(metavar="SIZE", help="With less free space, as in 20GiB or 5%, purge the oldest trash early.")
+    ] = "",
     kill_after: Annotated[
         int | None, duration(help="Time between SIGTERM and SIGKILL for COMMAND. It is a part of attempt_timeout.")
     ] = None,
@@ -93,6 +96,8 @@ def worker(  # typer reads flags from parameters
         raise typer.BadParameter("needs a COMMAND to stop; leave it out", param_hint="--kill-after")
     if trash:
         _check_trash(trash, has_command=bool(argv))
+    if free_space_min:
+        _check_floor(free_space_min, has_trash=bool(trash))
     if getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE":
         remedy = "a worker serves every namespace that its grant covers; limit the grant, and leave this flag out"
         raise typer.BadParameter(remedy, param_hint="--namespace")
@@ -103,7 +108,7 @@ def worker(  # typer reads flags from parameters
     try:
         opened = None if root is None else open_root(root, name)
         on_answer = partial(_print, invocation.output)
-        running = RunningWorker(name, argv, opened, concurrency, on_answer, trash or 0, kill_after)
+        running = RunningWorker(name, argv, opened, concurrency, on_answer, trash or 0, kill_after, free_space_min)
         raise typer.Exit(call(invocation, running.until_signal))
     except HostError as error:
         fail(f"--root: {error}")
@@ -120,6 +125,17 @@ def _check_trash(trash_ms: int, *, has_command: bool) -> None:
     if not TRASH_MS_MIN <= trash_ms <= TRASH_MS_MAX:
         bounds = f"{format_duration(TRASH_MS_MIN)} to {format_duration(TRASH_MS_MAX)}"
         raise typer.BadParameter(f"is out of bounds; write a duration from {bounds}", param_hint="--trash")
+
+
+def _check_floor(written: str, *, has_trash: bool) -> None:
+    if not has_trash:
+        raise typer.BadParameter("purges only the trash; add --trash, or leave it out", param_hint="--free-space-min")
+    from garbagetruck.cluster.handlers.file.floor import parse_floor
+
+    try:
+        parse_floor(written)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--free-space-min") from None
 
 
 class _Notes(logging.Handler):

@@ -51,6 +51,7 @@ class RunningWorker:
     on_answer: Callable[[Task], None]
     trash_ms: int
     kill_after_ms: int | None = None
+    free_space_min: str = ""
 
     async def until_signal(self, truck: Truck) -> Exit:
         loop, received = asyncio.get_running_loop(), list[int]()
@@ -101,7 +102,7 @@ class RunningWorker:
         if self.argv:
             await work(partial(clean, command.clean))
             return
-        async with file_cleaner(self.root, self.name, self.trash_ms) as files:
+        async with file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
             await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
 
     def _on_ready(self) -> None:
