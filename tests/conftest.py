@@ -9,6 +9,7 @@ import os
 import secrets
 import signal
 import socket
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,6 +80,7 @@ def _logging_as_it_was(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         configure(**settings | {"cache_logger_on_first_use": False})
 
     monkeypatch.setattr(structlog, "configure", configure_without_keeping)
+    configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))  # not into a command's captured output
     yield
     structlog.reset_defaults()
     root.setLevel(level)

@@ -19,7 +19,10 @@ WORLDS: Mapping[str, Callable[[int, Sequence[str]], Result]] = {
 
 def silence_logs() -> None:
     """The nodes' logs add nothing to a run's history."""
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+    structlog.configure(
+        wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
+        logger_factory=structlog.ReturnLoggerFactory(),  # operators' calls are logged at any level
+    )
 
 
 def repeat_command(world: str, seed: int, faults: str = "") -> str:

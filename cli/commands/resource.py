@@ -20,6 +20,7 @@ from garbagetruck.cli.arguments.flags import (
     chooser,
     command,
     duration,
+    positive_duration_ms,
     read_choices,
 )
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, print_listing, together
@@ -139,15 +140,20 @@ def hold(
         str, typer.Option(metavar="ID", help="An id for the hold. Default: the cluster makes one.")
     ] = "",
     duration_ms: Annotated[
-        int | None, duration("--for", help="End the hold after this time. The resource's grace follows.")
+        int | None,
+        typer.Option(
+            "--for",
+            parser=positive_duration_ms,
+            metavar="DURATION",
+            envvar="GARBAGETRUCK_RESOURCE_HOLD_FOR",
+            help="End the hold after this time. The resource's grace follows.",
+        ),
     ] = None,
 ) -> None:
     """Forbid a resource's cleanup, for a time or until `resource unhold`.
 
     It prints the hold's id. A hold is refused while a cleanup attempt runs.
     """
-    if duration_ms == 0:
-        raise typer.BadParameter("is no time; leave it out for a hold without end", param_hint="--for")
 
     async def work(truck: Truck) -> tuple[str, Story | None]:
         seconds = duration_ms and duration_ms / 1_000

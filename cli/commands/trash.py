@@ -19,7 +19,6 @@ from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
 from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError, root_above, root_trash
 from garbagetruck.cluster.handlers.file.selection import Selected, Selection, SelectionError, find, plan_restore
-from garbagetruck.cluster.handlers.file.sizes import bytes_within
 
 app = typer.Typer(name="trash", help="List, restore and purge the files in a root's trash.", no_args_is_help=True)
 
@@ -229,7 +228,7 @@ def _shape(trash: RootTrash, entry: Entry) -> Fields:
     return {
         "path": entry.path,
         "type": "folder" if entry.size is None else "file",
-        "bytes": bytes_within(trash.location(entry)) if entry.size is None else entry.size,
+        "bytes": entry.size,
         "trashed_at": shapes.moment(entry.trashed_ms),
         "trash_until_at": known and shapes.moment(known.until_ms),
         "partly_purged": entry.is_purging,

@@ -49,6 +49,7 @@ FLAG_OF_FIELD = {
     "cleanup.retry_delay_ms_max": "--retry-delay-max",
     "cleanup.retry_delay_ms_min": "--retry-delay-min",
     "dir": "--dir",
+    "duration_ms": "--for",
     "error_contains": "--error-contains",
     "force": "--force",
     "from_index": "--from",

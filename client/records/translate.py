@@ -15,12 +15,14 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from garbagetruck.base.space import Space
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.client import records
 from garbagetruck.client.connection.caller import build_message, seconds
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
 from garbagetruck.client.records import overview
 from garbagetruck.client.records.cleanup_text import cleanup_of_text
+from garbagetruck.client.records.history import HistoryRow
 from garbagetruck.client.records.story import Story
 from garbagetruck.v1 import (
     cleanup_pb2,
@@ -122,6 +124,11 @@ _SOURCES: Mapping[tuple[type, str], str] = {
 }
 """Fields that have another name in the message."""
 
+
+def _if_present(name: str) -> Callable[[Any], object]:
+    return lambda message: getattr(message, name) if message.HasField(name) else None
+
+
 _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (overview.Namespace, "cleanups_paused"): attrgetter("pause.paused"),
     (overview.Namespace, "pause_is_global"): attrgetter("pause.all_namespaces"),
@@ -131,6 +138,9 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
         each.handler: each.waiting for each in status.unknown_handlers
     },
     (overview.ClusterStatus, "age_ms"): lambda _: 0,  # see `cluster_status`
+    (records.ExpectedEnd, "in_ms"): _if_present("in_ms"),
+    (HistoryRow, "removed_bytes"): _if_present("removed_bytes"),
+    (Space, "trash_bytes"): _if_present("trash_bytes"),
     (Story, "clock_ms"): attrgetter("header.clock_ms"),
 }
 
@@ -182,8 +192,6 @@ def _reader(hint: Any, field: FieldDescriptor) -> Callable[[Any], object]:
         if get_origin(hint) is tuple:
             return lambda message: tuple(values.get(each, unknown) for each in read(message))
         return lambda message: values.get(read(message), unknown)
-    if field.message_type is None and optional and field.has_presence:
-        return lambda message: read(message) if message.HasField(field.name) else None
     if field.message_type is None:
         return (lambda message: tuple(read(message))) if get_origin(hint) is tuple else read
     convert = _converter(kind, field.message_type)

@@ -59,5 +59,5 @@ async def test_s3_example_cleans_below_its_prefix(versioned: Bucket) -> None:
     await versioned.write("job-7/1")
     shown["buckets"] = {versioned.name: shown["buckets"]["uploads"]}
     handler = s3_handler({**shown, "endpoint_url": versioned.url, "credentials": CREDENTIALS}, "blobs")
-    assert await cleaned(handler, {"key": "tmp/42.jpg"}, token=100) == CleanupResult.done()
+    assert await cleaned(handler, {"key": "tmp/42.jpg"}, token=100) == CleanupResult.done(removed_bytes=8)
     assert await versioned.keys() == {"job-7/1"}

@@ -86,7 +86,7 @@ async def test_s3_is_verified_by_named_or_system_authority(options, monkeypatch)
     async with crooked_store(agree, context) as (url, asked):
         async with bucket.handler("none", endpoint_url=url, tls_authority=str(folder / "windows.pem")) as handler:
             call = call_of(handler, {"key": "tmp/42"}, identity=await handler.observe({"key": "tmp/42"}))
-            assert await handler.clean(call) == CleanupResult.done()
+            assert await handler.clean(call) == CleanupResult.done(removed_bytes=1)
         asked.clear()
         for authority in ({"tls_authority": str(folder / "stranger.pem")}, {}):
             async with bucket.handler("none", endpoint_url=url, **authority) as handler:

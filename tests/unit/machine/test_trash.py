@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.api import translate
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import TRASH_UNTIL_MS_MAX, CleanupSpec, EventType, ReportResult
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support import integrity
@@ -31,7 +32,9 @@ def clean(log, until_ms=0, result=ReportResult.DONE):
 
 
 def story(log):
-    return translate.story_message(log.machine.story("default", "r", log.at_ms), log.machine, log.at_ms)
+    return translate.story_message(
+        log.machine.story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None
+    )
 
 
 def record(log):
