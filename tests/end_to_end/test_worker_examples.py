@@ -80,7 +80,7 @@ def test_ten_line_redis_worker_deletes_key(shared, truck, tmp_path, redis_socket
     assert outcome_of(truck, "cart") is CleanupOutcome.DELETED
     with redis.Redis(unix_socket_path=str(redis_socket)) as store:
         assert store.keys() == []
-    truck.acquire("cart", ttl="1h").release()  # under `up`, a success leaves no embargo
+    truck.release(truck.acquire("cart", ttl="1h"))  # under `up`, a success leaves no embargo
 
 
 @pytest.mark.long
