@@ -12,6 +12,7 @@ import pytest
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings, InvalidArgument, LeaseRequest, ResourceState
 from garbagetruck.v1 import cleanup_pb2, cleanup_pb2_grpc
+from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader
 from tests.support.waiting import eventually
 
@@ -104,24 +105,30 @@ async def test_preview_has_timers_only_for_a_client_that_asks(shared):
         assert not (await truck.resources.get("soon")).holds
 
 
+@pytest.fixture
+def recording(tmp_path):
+    with LocalCluster(tmp_path / "cluster", storage=tmp_path / "storage") as cluster:
+        yield cluster
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
-async def test_i13_bytes_count_once_through_an_election(shared, seed):
+async def test_i13_bytes_count_once_through_an_election(recording, seed):
     rng = random.Random(seed)
     sizes = {f"sized-{number}": rng.randrange(2_000) for number in range(4_000)}
     for name, size in sizes.items():
-        (shared.files / name).write_bytes(bytes(size))
-    async with garbagetruck.connect(shared.endpoints, namespace="sized", timeout=60) as truck:
+        (recording.files / name).write_bytes(bytes(size))
+    async with garbagetruck.connect(recording.endpoints, namespace="sized", timeout=60) as truck:
         await truck.namespaces.set(brake=Brake(enabled=False))
         await truck.cleanups.pause()
         requests = [LeaseRequest(resource=name, holder="job", ttl=0.1, cleanup=f"file:path={name}") for name in sizes]
         for first in range(0, len(requests), 1_000):
             await truck.acquire_many(requests[first : first + 1_000])
-        leader = await shared.leader()
+        leader = await recording.leader()
         await truck.cleanups.resume()
-        await eventually(lambda: not (shared.files / "sized-500").exists(), 120, period_s=0.001)
-        shared.signal(leader, signal.SIGKILL)
-        assert list(shared.files.glob("sized-*")), "the fault came too late"
+        await eventually(lambda: not (recording.files / "sized-500").exists(), 120, period_s=0.001)
+        recording.signal(leader, signal.SIGKILL)
+        assert list(recording.files.glob("sized-*")), "the fault came too late"
 
         async def rows():
             found = (await truck.cleanups.history()).rows

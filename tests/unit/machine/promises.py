@@ -114,6 +114,7 @@ class Promises:
                 self._note_claim(clock_ms, asked, outcome)
             case ReportCleanup(), CleanupReported():
                 self._note_report(asked, outcome)
+                self._note_early_success(machine, asked)
             case KeepCleanup(), CleanupReported(state=ResourceState.CLEANED):
                 self.settled.add((asked.namespace, asked.resource))
             case _, Acknowledged() | ResourceChanged():
@@ -173,6 +174,14 @@ class Promises:
             if outcome.state is ResourceState.CLEANED or key in self.finishing:
                 self.settled.add(key)
             self.finishing.discard(key)
+
+    def _note_early_success(self, machine: Machine, asked: ReportCleanup) -> None:
+        """The embargo of a long claim counts from its success."""
+        key = (asked.namespace, asked.resource)
+        embargoes, spare_ms = self.embargoed_until_ms.get(key, {}), self.claimed_until_ms[key] - machine.clock_ms
+        is_success = asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE)
+        if is_success and asked.token in embargoes and spare_ms > machine.bounds.claim_ms_max:
+            embargoes[asked.token] -= spare_ms
 
     def _note_claim(self, clock_ms: int, asked: ClaimCleanup, claim: CleanupClaimed) -> None:
         key = (asked.namespace, asked.resource)
