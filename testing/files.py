@@ -65,13 +65,18 @@ class PlainFiles(Handler):
             return CleanupResult.already_gone()
         if path.parent.resolve() != path.parent:
             raise OSError(f"{path} lies behind a symbolic link; name its real path")
-        if self._options.directories and path.is_dir() and not path.is_symlink():
-            size_bytes = sum(map(_size_of, path.rglob("*")))
-            shutil.rmtree(path)
-        else:
-            size_bytes = _size_of(path)
-            path.unlink()
-        return CleanupResult.done(removed_bytes=size_bytes)
+        return CleanupResult.done(removed_bytes=delete(path, directories=self._options.directories))
+
+
+def delete(path: Path, *, directories: bool) -> int:
+    """Return how many bytes that removed."""
+    if directories and path.is_dir() and not path.is_symlink():
+        size_bytes = sum(map(_size_of, path.rglob("*")))
+        shutil.rmtree(path)
+    else:
+        size_bytes = _size_of(path)
+        path.unlink()
+    return size_bytes
 
 
 def _size_of(path: Path) -> int:

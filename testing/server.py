@@ -14,6 +14,9 @@ from pathlib import Path
 from pickle import UnpicklingError
 from typing import Any, NoReturn, assert_never
 
+import structlog
+from structlog.typing import EventDict
+
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.node.logs import configure_logs
@@ -104,12 +107,20 @@ class Server:
         return await asyncio.shield(exchange())
 
 
+def _without_operators(_logger: object, _method: str, event: EventDict) -> EventDict:
+    """Their calls are logged at any level, but here the test is the only operator."""
+    if event["event"] == "operator_call":
+        raise structlog.DropEvent
+    return event
+
+
 def main() -> None:
     pipe = Pipe(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # a handler may print
     os.write(pipe.outgoing.fileno(), GREETING)
     configure_logs(level="warning", log_format="console", node_id=NODE_ID)
+    structlog.configure(processors=[_without_operators, *structlog.get_config()["processors"]])
     server = Server(pipe, int(sys.argv[1]), Path(tempfile.mkdtemp(prefix="garbagetruck-test-")))
 
     async def run() -> None:

@@ -4,15 +4,17 @@ As under `garbagetruck up`, it has a default root, from which relative paths are
 `temp_dir` and `temp_file` have made in its other roots. Any other cleanup is only recorded.
 """
 
+import os
 import secrets
-import shutil
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from typing_extensions import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.testing.files import delete
 from garbagetruck.testing.handlers import Recorder
 
 
@@ -41,15 +43,11 @@ class Folders(Recorder):
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        if (root := self._root_of(call.parameters)) is not None:
-            _delete_within(root, root / call.parameters["path"])
-        return await super().clean(call)
+        root = self._root_of(call.parameters)
+        removed_bytes = root and _delete_within(root, root / call.parameters["path"])
+        return replace(await super().clean(call), removed_bytes=removed_bytes)
 
 
-def _delete_within(root: Path, path: Path) -> None:
-    if root not in path.parents or ".." in path.parts or path.parent.resolve() != path.parent:
-        return
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
+def _delete_within(root: Path, path: Path) -> int:
+    is_within = root in path.parents and ".." not in path.parts and path.parent.resolve() == path.parent
+    return delete(path, directories=True) if is_within and os.path.lexists(path) else 0

@@ -277,3 +277,16 @@ def test_suite_under_xdist(tmp_path):
     command = [sys.executable, "-m", "pytest", "-n2", "-Werror"]
     ran = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert " 4 passed" in ran.stdout, ran.stdout + ran.stderr
+
+
+def test_hold_puts_off_a_ticket_and_the_bytes_are_counted(cluster, truck):
+    with truck.temp_file() as upload:
+        upload.path.write_text("12345")
+        upload.hand_over("7d")
+    (resource,) = truck.resources.list()
+    truck.resources.hold(resource.name, reason="later", duration="60d")
+    assert (resource.expected_end.kind, truck.resources.get(resource.name).expected_end.kind) == ("ticket", "hold")
+    cluster.advance("60d")
+    assert upload.path.exists()
+    cluster.advance("1m")
+    assert [each.deleted_bytes for each in truck.status().cleanup.removed] == [5]
