@@ -86,6 +86,7 @@ def test_machine_lifecycle_works_as_documented(machines):
             site.prepare("n3")
             site.follow("Replace a machine")
         site.follow("", page=MEMBERS)
+        site.follow("Stopping a node", page=MEMBERS)
     assert "timer-0" in site.follow("Undo")
     assert (site.stopped, site.unread()) == (["n1", "n2", "n3", "n1"], {"Prepare each machine"})
     site.follow("Removing a node", page=MEMBERS)
