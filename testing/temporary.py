@@ -44,7 +44,7 @@ class Folders(Recorder):
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         root = self._root_of(call.parameters)
-        removed_bytes = root and _delete_within(root, root / call.parameters["path"])
+        removed_bytes = None if root is None else _delete_within(root, root / call.parameters["path"])
         return replace(await super().clean(call), removed_bytes=removed_bytes)
 
 
