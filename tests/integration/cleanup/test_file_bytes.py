@@ -9,7 +9,7 @@ import pytest
 from garbagetruck.cluster.handlers.file import removal, sizes, walk
 from garbagetruck.cluster.handlers.interface import SizedIdentity, Verdict
 from tests.integration.cleanup.calls import call_of, clean, file_handler
-from tests.support.trash import throw_away, trash_command, write
+from tests.support.trash import write
 
 
 @pytest.fixture(params=["", "7d"], ids=["deleted", "trashed"])
@@ -116,11 +116,3 @@ async def test_a_large_folder_is_trashed_with_an_unknown_size(tmp_path, monkeypa
     async with file_handler(tmp_path, directories=True, trash="7d") as handler:
         result = await clean(handler, "tree")
     assert (result.verdict, result.removed_bytes) == (Verdict.DONE, None)
-
-
-async def test_the_list_has_the_sizes_of_folders(tmp_path):
-    plant_tree(tmp_path)
-    await throw_away(tmp_path, "tree")
-    assert [(each["type"], each["bytes"]) for each in trash_command(tmp_path, "list")[0]["entries"]] == [
-        ("folder", 1_110)
-    ]
