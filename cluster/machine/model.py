@@ -439,9 +439,8 @@ class Resource(Record, frozen=True):
     @override
     def written(self) -> Sequence[object]:
         fields = astuple(self)
-        if fields[_AFTER_ENDS:] != _UNSET_AFTER_ENDS:
-            return Record.written(self)
-        return fields[: self.FIELDS_ALWAYS + (self.ends is not None)]  # the same, in half the time
+        end = _AFTER_WHY if self.why else self.FIELDS_ALWAYS + (self.ends is not None)  # nearly always
+        return fields[:end] if fields[end:] == self.__struct_defaults__[end - len(fields) :] else Record.written(self)
 
     @property
     def attempts(self) -> int:
@@ -494,8 +493,7 @@ class Resource(Record, frozen=True):
         return "" if self.ends is None else self.ends.last_holder
 
 
-_AFTER_ENDS = Resource.FIELDS_ALWAYS + 1
-_UNSET_AFTER_ENDS = Resource.__struct_defaults__[_AFTER_ENDS - len(Resource.__struct_fields__) :]
+_AFTER_WHY = Resource.__struct_fields__.index("why") + 1
 
 
 class Kept(Record, frozen=True):

@@ -450,18 +450,12 @@ class HistoryTable(Table[K, R]):
 
     @override
     def put(self, key: K, record: R) -> None:
-        row, weight = weigh(record)
-        self._put(key, record, row, weight)
+        self.keep(key, record, len(self.rows) + 1)
 
     @override
     def keep(self, key: K, record: R, most: int, weighed: tuple[bytes, int] | None = None) -> None:
         """`weighed`: the result of `weigh`, for a record that goes into two tables."""
         row, weight = weighed or weigh(record)
-        self._put(key, record, row, weight)
-        while len(self.rows) > most and (first := self._order.first()):
-            self.pop(first[1])
-
-    def _put(self, key: K, record: R, row: bytes, weight: int) -> None:
         hashed = _hash_bytes(row, self._salt)
         if key in self.rows:
             number = self._uncount(key)
@@ -473,6 +467,8 @@ class HistoryTable(Table[K, R]):
         self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
         self.size_bytes += weight
         self._digest.total += hashed
+        while len(self.rows) > most and (first := self._order.first()):
+            self.pop(first[1])
 
     @override
     def pop(self, key: K) -> R:
@@ -714,11 +710,16 @@ _DOUBLED_SLASHES = re.compile(r"(?<!:)//+")
 _DOT_SEGMENTS = re.compile(r"(?<![^/])\./")
 _decode = msgspec.msgpack.Decoder(Resource).decode
 
+ORPHANS_DECODED_MAX = 4_096
+ORPHAN_ROW_BYTES_MAX = 2_048
+"""So many orphans stay decoded, if their rows are no larger than this. At that number, all are written and dropped."""
+
 
 class ResourceTable(BaseTable):
     """Resources by (namespace, name). Returned records are immutable, and the caller may keep them.
 
-    Most claimed resources are gone a moment later. So their rows are written only when rows or the digest are read.
+    Most orphans change several times, and are gone a few seconds later. So the latest ones stay decoded, and their rows
+    are written only when rows or the digest are read.
     """
 
     VIEW_IS_WRITTEN = True
@@ -737,8 +738,10 @@ class ResourceTable(BaseTable):
         """An estimate of the table's memory."""
         self._latest: tuple[ResourceKey, Resource | None, bytes] = (("", ""), None, b"")
         """What was read or put last, with its stored row: one operation looks at the same resource several times."""
-        self._unwritten: dict[ResourceKey, tuple[ResourceKey, Resource, bytes]] = {}
-        """Likewise for the claimed resources whose stored row is out of date. Empty while there is a view."""
+        self._orphans: dict[ResourceKey, tuple[ResourceKey, Resource, bytes]] = {}
+        """Likewise for the orphans that were put last."""
+        self._unwritten: set[ResourceKey] = set()
+        """Those of them whose stored row is out of date. Empty while there is a view."""
 
     def __len__(self) -> int:
         return self._length
@@ -752,8 +755,8 @@ class ResourceTable(BaseTable):
 
     def get(self, key: ResourceKey) -> Resource | None:
         if self._latest[0] != key:
-            if self._unwritten and (unwritten := self._unwritten.get(key)):
-                self._latest = unwritten
+            if orphan := self._orphans.get(key):
+                self._latest = orphan
             elif (named := self._generations.get(key[0])) and (generation := named.get(key[1])) is not None:
                 row = self._rows.at(generation)
                 self._latest = (key, _decode(row), row)
@@ -817,14 +820,18 @@ class ResourceTable(BaseTable):
         return (((each.namespace, each.name), each) for _, each in self.after(0))
 
     def put(self, key: ResourceKey, resource: Resource) -> None:
+        if len(self._orphans) >= ORPHANS_DECODED_MAX:
+            self.catch_up()
+            self._orphans.clear()
         if self.get(key) is None:
             self._add(key, resource)
-        elif resource.claim is not None and self._view is None:
-            self._latest = self._unwritten[key] = (key, resource, self._latest[2])
+        elif not resource.leases and self._view is None and len(row := self._latest[2]) <= ORPHAN_ROW_BYTES_MAX:
+            self._latest = self._orphans[key] = (key, resource, row)
+            self._unwritten.add(key)
             self._digest.lagging.add(self)
         else:
-            if self._unwritten:
-                self._unwritten.pop(key, None)
+            if self._orphans.pop(key, None):
+                self._unwritten.discard(key)
             self._write(key, resource, self._latest[2])
 
     def _add(self, key: ResourceKey, resource: Resource) -> None:
@@ -839,8 +846,8 @@ class ResourceTable(BaseTable):
         self._digest.total += _hash_bytes(row, self._salt)
         self._latest = (key, resource, row)
 
-    def _write(self, key: ResourceKey, resource: Resource, old: bytes) -> None:
-        """Replace the stored row `old`."""
+    def _write(self, key: ResourceKey, resource: Resource, old: bytes) -> bytes:
+        """Replace the stored row `old`, and return the new one."""
         row = _encode(resource.written())
         if self._view is not None:
             self._view.keep(resource.generation, msgspec.Raw(old))
@@ -848,11 +855,13 @@ class ResourceTable(BaseTable):
         self.size_bytes += len(row) - len(old)
         self._digest.total += _hash_bytes(row, self._salt) - _hash_bytes(old, self._salt)
         self._latest = (key, resource, row)
+        return row
 
     def catch_up(self) -> None:
         """Bring the rows and the digest up to date."""
         while self._unwritten:
-            self._write(*self._unwritten.popitem()[1])
+            key, resource, old = self._orphans[self._unwritten.pop()]
+            self._orphans[key] = (key, resource, self._write(key, resource, old))
 
     def fill(self, keys: Sequence[ResourceKey], generations: Sequence[int], rows: Sequence[bytes]) -> None:
         """Bulk `put` of encoded resources, in order of generations. Raises ValueError for a duplicate."""
@@ -880,8 +889,8 @@ class ResourceTable(BaseTable):
     def pop(self, key: ResourceKey) -> Resource:
         resource = self[key]
         generation = resource.generation
-        if self._unwritten:
-            self._unwritten.pop(key, None)
+        if self._orphans.pop(key, None):
+            self._unwritten.discard(key)
         namespace, name = key
         named = self._generations[namespace]
         del named[name]

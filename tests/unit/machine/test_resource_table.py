@@ -7,7 +7,16 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import tables
-from garbagetruck.cluster.machine.model import Claim, CleanupSpec, Resource, ResourceState
+from garbagetruck.cluster.machine.model import (
+    Cause,
+    Claim,
+    CleanupSpec,
+    LeaseEnds,
+    Record,
+    Resource,
+    ResourceState,
+    Why,
+)
 from garbagetruck.cluster.machine.tables import DigestSum, ResourceTable
 
 RESOURCE = Resource(
@@ -101,7 +110,7 @@ READS = {
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 @pytest.mark.parametrize("is_claimed_still", [True, False])
 def test_a_claimed_resource_is_read_as_it_was_put(read, is_claimed_still: bool) -> None:
-    claimed = replace(RESOURCE, claim=Claim(2, 1, 1, "n1", 5_000, ""))
+    claimed = replace(RESOURCE, leases=(), claim=Claim(2, 1, 1, "n1", 5_000, ""))
     last = replace(claimed if is_claimed_still else RESOURCE, revision=3)
     digests = DigestSum(), DigestSum()
     changed, direct = (ResourceTable(each, 5) for each in digests)
@@ -118,5 +127,40 @@ def test_a_view_does_not_see_a_later_claim() -> None:
     table = ResourceTable(DigestSum(), 5)
     table.put(RESOURCE.key, RESOURCE)
     view = table.view()
-    table.put(RESOURCE.key, replace(RESOURCE, claim=Claim(2, 1, 1, "n1", 5_000, "")))
+    table.put(RESOURCE.key, replace(RESOURCE, leases=(), claim=Claim(2, 1, 1, "n1", 5_000, "")))
     assert [msgspec.msgpack.decode(each, type=Resource) for each in view.read(2)] == [RESOURCE]
+
+
+def test_decoded_orphans_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whenever they are written or dropped, rows and digest equal those of a table that was just filled."""
+    monkeypatch.setattr(tables, "ORPHANS_DECODED_MAX", 5)
+    rng, digest, present = random.Random(seed), DigestSum(), {}
+    table, most = ResourceTable(digest, 5), 0
+    for number in range(1, 2_000):
+        key = ("default", f"r{rng.randrange(20)}")
+        assert table.get(key) == present.get(key)
+        if key not in present:
+            present[key] = replace(RESOURCE, name=key[1], generation=number)
+        elif rng.random() < 0.1:
+            assert table.pop(key) == present.pop(key)
+            continue
+        else:
+            leases, error = rng.choice([(), (), (), RESOURCE.leases]), rng.choice(["", "", "", "long" * 600])
+            present[key] = replace(present[key], revision=number, leases=leases, last_error=error)
+        table.put(key, present[key])
+        most = max(most, len(table._orphans))
+        if rng.random() < 0.05:
+            fresh = ResourceTable(expected := DigestSum(), 5)
+            for each in present.values():
+                fresh.put(each.key, each)
+            assert (digest.value, table.size_bytes) == (expected.value, fresh.size_bytes)
+            assert dict(table.items()) == present
+    assert most == 5
+
+
+@pytest.mark.parametrize("why", [None, Why(Cause.EXPIRED)])
+@pytest.mark.parametrize("ends", [None, LeaseEnds("alice")])
+@pytest.mark.parametrize("later", [{}, {"first_identity": "a"}, {"removed_bytes": 0}, {"held_until_ms": 1}])
+def test_shortcut_writes_the_same_fields(why, ends, later) -> None:
+    resource = replace(RESOURCE, why=why, ends=ends, **later)
+    assert resource.written() == Record.written(resource)
