@@ -269,7 +269,7 @@ class Overlap(NamedTuple):
 
 
 class TargetIndex:
-    __slots__ = ("_around", "_below", "_is_clear", "_latest", "_owners")
+    __slots__ = ("_around", "_below", "_gained", "_is_clear", "_latest", "_owners")
 
     def __init__(self) -> None:
         self._owners = HashedNumbers()
@@ -280,6 +280,8 @@ class TargetIndex:
         """Caches the last target's hash: one acquire looks up its owner, checks for overlaps, and takes it."""
         self._around: tuple[str, list[int]] = ("", [])
         """Caches the hashes of the last folder and its containers: consecutive acquires often share a folder."""
+        self._gained = 0
+        """What `_below` still lacks for each of `_around`. No target in that folder is one of them."""
         self._is_clear = False
         """Whether all of `_around` is known to be unowned. Taking one of them changes the folder, and resets this."""
 
@@ -302,25 +304,19 @@ class TargetIndex:
     def take(self, target: str, owner: int) -> None:
         is_new = self._owners.add(self._select(target), owner)
         assert is_new, "a target has one owner"
-        below = self._below
-        for container in self._around[1]:
-            below[container] = below.get(container, 0) + 1
+        self._gained += 1
 
     def free(self, target: str) -> None:
         self._owners.remove(self._select(target))
-        for container in self._around[1]:
-            left = self._below[container] - 1
-            if left:
-                self._below[container] = left
-            else:
-                del self._below[container]
+        self._gained -= 1
 
     def _select(self, target: str) -> int:
         """Return the target's hash, and put those of its containers into `_around`, nearest first."""
         if self._latest[0] != target:
             folder = target.rpartition("/")[0]
             if self._around[0] != folder:
-                self._around, self._is_clear = (folder, [*map(_hash, containers(target))]), False
+                self._count_below(self._around[1], self._gained)
+                self._around, self._gained, self._is_clear = (folder, [*map(_hash, containers(target))]), 0, False
             self._latest = (target, _hash(target))
         return self._latest[1]
 
@@ -329,9 +325,15 @@ class TargetIndex:
         self._is_clear = False
         self._owners.fill([_hash_bytes(target.encode()) for target, _ in owned], [owner for _, owner in owned])
         for folder, count in Counter([target.rpartition("/")[0] for target, _ in owned]).items():
-            for container in containers(folder + "/"):
-                number = _hash(container)
-                self._below[number] = self._below.get(number, 0) + count
+            self._count_below(map(_hash, containers(folder + "/")), count)
+
+    def _count_below(self, hashes: Iterable[int], change: int) -> None:
+        below = self._below
+        for container in hashes if change else ():
+            if count := below.get(container, 0) + change:
+                below[container] = count
+            else:
+                del below[container]
 
     def settle(self) -> None:
         """Finish filling. Raises ValueError when two resources own one target."""

@@ -149,7 +149,9 @@ def check_resource_indexes(state: State) -> None:
     for target in owners:
         parts = target.split("/")
         below.update("/".join(parts[:length]) for length in range(1, len(parts)))
-    assert _counted(state.targets._below) == {indexes._hash(container): count for container, count in below.items()}
+    counted = Counter(state.targets._below)
+    counted.update(dict.fromkeys(state.targets._around[1], state.targets._gained))
+    assert _counted(counted) == {indexes._hash(container): count for container, count in below.items()}
     embargoed = {target: each.until_ms for each in state.embargoes.values() for target in each.targets}
     assert dict(state.embargoes.targets._owners.items()) == {indexes._hash(each): ms for each, ms in embargoed.items()}
     outliving = Counter(namespace for namespace, name in state.embargoes if (namespace, name) not in state.resources)
