@@ -61,9 +61,12 @@ class FormatTooNew(Exception):
         return "start the version that wrote it, or a newer one"
 
 
-def encode_batch(batch: Batch) -> bytes:
-    operations = list(map(_written, batch.operations))
-    fields = (batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations)
+def encode_batch(batch: Batch, *, lowest_format: bool = False) -> bytes:
+    """`lowest_format`: write the lowest format that the batch needs, in place of its own."""
+    arrays, needed = list(map(_written, batch.operations)), batch.format
+    if lowest_format:
+        needed = _needed([forms.OF_TAG[tag] for tag in {each[0] for each in arrays}], batch.operations, batch.unix_ms)
+    fields = (needed, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, arrays)
     return _encoder.encode((*fields, batch.unix_ms) if batch.unix_ms else fields)
 
 
@@ -92,18 +95,18 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
     if batch.format > level:
         raise FormatTooNew("batch", batch.format, level)
     operations = forms.read(batch.operations)
-    if batch.format < _needed(batch, operations):
+    used = [forms.OF_ARRAY[array] for array in set(map(type, batch.operations))]
+    if batch.format < _needed(used, operations, batch.unix_ms):
         raise Unreadable(f"not a batch: format {batch.format} is below what is in it")
     if not 0 <= batch.at_ms <= STAMP_MS_MAX or not 0 <= batch.unix_ms <= STAMP_MS_MAX:
         raise Unreadable(f"not a batch: its stamp {batch.at_ms} or its time of day {batch.unix_ms} is out of range")
     return Batch(batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations, batch.unix_ms)
 
 
-def _needed(batch: _WrittenBatch[Entry], operations: Sequence[Operation]) -> int:
+def _needed(used: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
     """`features.format_of`, from the forms where they suffice. That spares a look at each operation."""
-    needed = features.Features.time_of_day.level if batch.unix_ms else features.LEVEL_OLDEST
-    for array in set(map(type, batch.operations)):
-        form = forms.OF_ARRAY[array]
+    needed = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
+    for form in used:
         if form.kind in features.LEVEL_BY_VALUE:
             needed = max(needed, *[features.level_of_values(each) for each in operations if type(each) is form.kind])
         needed = max(needed, form.level)

@@ -141,14 +141,14 @@ FORMS = (
 )
 
 OF_ARRAY = {each.array: each for each in FORMS}
-_OF_TAG = {each.tag: each for each in FORMS}
+OF_TAG = {each.tag: each for each in FORMS}
 _READERS = {each.array: each.read for each in FORMS}
 _OF_KIND = {kind: [each for each in FORMS if each.kind is kind] for kind in get_args(Operation)}
 
 
 def of(operation: Operation) -> Form:
     """The form in which an operation is written."""
-    return _OF_TAG[write(operation)[0]]
+    return OF_TAG[write(operation)[0]]
 
 
 def write(operation: Operation) -> Values:

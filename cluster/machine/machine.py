@@ -144,6 +144,8 @@ class Machine(Queries):
 
     @override
     def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:
+        if self._state.level_used == features.LEVEL_NEWEST:
+            return None
         needed = features.format_of(operations)
         refusal = None if needed <= self._state.level_used else super().not_enabled(operations)
         if refusal is not None or needed <= self.level:

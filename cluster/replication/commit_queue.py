@@ -39,7 +39,6 @@ from garbagetruck.cluster.errors import (
 from garbagetruck.cluster.fatal import OnFatal, or_die
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
 from garbagetruck.cluster.machine.comebacks import NO_ROOM
-from garbagetruck.cluster.machine.features import format_of
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -114,6 +113,7 @@ class Part:
     submission: Submission
     operations: tuple[Operation, ...]
     size_bytes: int
+    items: int
     lane: Lane
     serial: int
 
@@ -368,7 +368,7 @@ class CommitQueue:
             return
         self._stamped_ms = at_ms
         self._in_flight[sequence] = batch
-        if _items(operations) > SLICE_ITEMS // 2:
+        if sum(part.items for part in parts) > SLICE_ITEMS // 2:
             self._full_sequence = sequence
         self._stop_gathering()
         self._gather_after(parts)
@@ -485,7 +485,8 @@ class WaitingRoom:
 
     def admit(self, operations: tuple[Operation, ...], future: "asyncio.Future[tuple[Outcome, ...]]") -> Submission:
         """Let the operations wait, in one part if they are few. Raises `Overloaded`."""
-        size_bytes, large = len(encode_operations(operations)), _items(operations) > SLICE_ITEMS
+        size_bytes, items = len(encode_operations(operations)), _items(operations)
+        large = items > SLICE_ITEMS
         lane: Lane = (getattr(operations[0], "namespace", ""), large)
         reserved = self._bounds.renewals_reserved / (1 if large or lane in self._lanes else 2)
         if all(isinstance(each, RENEWALS) or getattr(each, "only_comeback", False) for each in operations):
@@ -497,7 +498,9 @@ class WaitingRoom:
             pieces = cut(operations, most, self._batch_bytes_max)
         submission = Submission(len(operations), future)
         for some, some_bytes in pieces:
-            part = Part(submission, some, some_bytes, lane, next(self._serials))
+            part = Part(
+                submission, some, some_bytes, items if some is operations else _items(some), lane, next(self._serials)
+            )
             self._lanes.setdefault(lane, OrderedDict())[part] = None
             submission.parts.append(part)
             self._count(part, 1)
@@ -520,7 +523,7 @@ class WaitingRoom:
         turns = deque(self._lanes)
         while turns:
             part = next(iter(self._lanes[lane := turns.popleft()]))
-            more_items = 0 if lane is None else _items(part.operations)
+            more_items = 0 if lane is None else part.items
             if parts and (
                 operations + len(part.operations) > self._bounds.batch_operations_max
                 or size_bytes + part.size_bytes > self._batch_bytes_max
@@ -634,8 +637,7 @@ class Proposer:
         Raises `RaftError` when the log did not take it: then it never enters the history.
         """
         sequence, unix_ms = self._sequence + 1, self._time_of_day_to_log(at_ms)
-        needed = format_of(operations, unix_ms)
-        batch = Batch(needed, epoch, at_ms, self.id, sequence, tuple(operations), unix_ms)
-        self._log.propose(encode_batch(batch), term=epoch)
+        batch = Batch(0, epoch, at_ms, self.id, sequence, tuple(operations), unix_ms)
+        self._log.propose(encode_batch(batch, lowest_format=True), term=epoch)
         self._sequence = sequence
         return sequence

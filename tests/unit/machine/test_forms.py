@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import codec, features, forms
-from garbagetruck.cluster.machine.operations import Caller, Operation, OperatorVerdict
+from garbagetruck.cluster.machine.operations import Batch, Caller, Operation, OperatorVerdict
 from tests.support.machine_driver import MachineDriver, file
 
 LOG = MachineDriver().begin()
@@ -49,6 +49,8 @@ def test_operation_uses_oldest_sufficient_form(operation, tag, level):
     written = codec.encode_operations([operation])
     assert (msgspec.msgpack.decode(written)[0][0], features.level_of(operation)) == (tag, level)
     assert codec.decode_operations(written) == (operation,)
+    batch = codec.encode_batch(Batch(0, 1, 0, "n1", 1, (ACQUIRE, operation)), lowest_format=True)
+    assert codec.decode_batch(batch).format == level
 
 
 def test_form_rejects_field_of_later_form():
