@@ -69,7 +69,6 @@ from garbagetruck.cluster.handlers.interface import (
 )
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.indexes import containers
 from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
 from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
@@ -311,11 +310,12 @@ class Attempt:
         return self._open
 
     def call(
-        self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float], is_kept: Callable[[str], bool]
+        self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float], nearest_kept: Callable[[str], str]
     ) -> CleanupCall:
+        """`nearest_kept` returns a target if it is kept, else the nearest kept one that contains it, else ""."""
         resource, claim, spec = self._resource, self._granted, self._spec
         assert isinstance(self._found, str), "it needs cleaning"
-        kept = next(filter(is_kept, containers(spec.target)), "")
+        kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.own_target(spec)
         return CleanupCall(
             cluster_id=cluster_id,

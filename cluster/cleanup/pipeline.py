@@ -28,6 +28,7 @@ from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptCont
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.batches import OnAnswer, clean_all, observe_all
+from garbagetruck.cluster.machine.indexes import containers
 
 Batch = list[Attempt]
 Step = Callable[[Batch], Coroutine[None, None, None]]
@@ -115,8 +116,8 @@ class Pipeline:
             else:
                 self._pass_on(attempt, self._report)
         cluster_id, clock_ms = self._context.ledger.cluster_id(), self._context.ledger.clock_ms()
-        is_kept = cache(self._context.ledger.is_kept)  # the targets of a batch share most of their folders
-        calls = [each.call(cluster_id, clock_ms, remaining_s, is_kept) for each in asked]
+        nearest_kept = cache(self._nearest_kept)  # the targets of a batch often share their folder
+        calls = [each.call(cluster_id, clock_ms, remaining_s, nearest_kept) for each in asked]
         await self._ask(asked, partial(clean_all, [each.handler for each in asked], calls), remaining_s(), cleaned)
 
     async def _report(self, batch: Batch) -> None:
@@ -168,6 +169,9 @@ class Pipeline:
         assert limit.expired() or not unanswered, "a handler answers every call"
         for attempt in unanswered.values():
             take(attempt, None, TIMED_OUT)
+
+    def _nearest_kept(self, target: str) -> str:
+        return next(filter(self._context.ledger.is_kept, (target, *containers(target))), "")
 
     def _remaining_s(self, until_ns: int) -> float:
         return (until_ns - self._context.monotonic_ns()) / NS_PER_S
