@@ -8,9 +8,10 @@ Must not know: what is done with an answer.
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from typing import Any
 
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 
@@ -77,6 +78,27 @@ async def separate_calls(answer: OnAnswer) -> AsyncIterator[Callable[[int, Call]
             for task in tasks:  # so that they are reported in order; the group would go by their addresses in memory
                 task.cancel()
             raise
+
+
+async def in_step(
+    firsts: Iterable[Coroutine[None, None, Any]],
+    then: Callable[[int, Awaitable[Any]], Awaitable[object]],
+    wait_s: float,
+    answer: OnAnswer,
+) -> None:
+    """Make calls of two steps. The second steps begin together, when all first ones have ended or every `wait_s`."""
+    tasks = [asyncio.create_task(first) for first in firsts]
+    waiting = dict(enumerate(tasks))
+    try:
+        async with separate_calls(answer) as start:
+            while waiting:
+                await asyncio.wait(waiting.values(), timeout=wait_s)
+                for position in [position for position, task in waiting.items() if task.done()]:
+                    start(position, partial(then, position, waiting.pop(position)))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _ask(call: Call, position: int, answer: OnAnswer) -> None:

@@ -16,6 +16,7 @@ import hashlib
 import ssl
 import time
 from collections.abc import AsyncGenerator, Iterator
+from functools import cache
 from http import HTTPStatus
 from typing import Any
 from xml.etree import ElementTree as ET
@@ -37,6 +38,8 @@ from garbagetruck.cluster.handlers.s3.google import use_generations
 from garbagetruck.cluster.handlers.s3.options import S3Options
 
 CONNECTIONS_MAX = 100
+REQUESTS_PER_TURN_MAX = 6
+"""Of the loop. Preparing a request blocks it for a millisecond or two, and a batch may have hundreds."""
 CREDENTIALS_PAUSE_S = 1.0
 """The least time between two searches for the machine's credentials."""
 
@@ -59,6 +62,7 @@ class StoreConnection:
         self._kept = contextlib.AsyncExitStack()
         self._client: Any = None
         self._ambient = _AmbientCredentials(options.region)
+        self._turns = asyncio.Semaphore(REQUESTS_PER_TURN_MAX)
 
     async def open(self) -> None:
         """Make the client without connecting, so that a node starts while the store is down. Raises `StoreError`."""
@@ -76,7 +80,7 @@ class StoreConnection:
             # Many servers do not know the checksums that are the default at AWS.
             request_checksum_calculation="when_required",
             response_checksum_validation="when_required",
-            user_agent_extra="garbagetruck",
+            user_agent="garbagetruck",  # composing botocore's own takes a sixth of a request's processor time
             http_session_cls=_OnceSession,
         )
         try:
@@ -97,6 +101,7 @@ class StoreConnection:
             self._client = await self._kept.enter_async_context(context)
         except (BotoCoreError, ValueError, OSError) as error:
             raise StoreError(f"the store's client cannot be made: {error}") from error
+        self._paginator = cache(self._client.get_paginator)  # each call defines a class
         events = self._client.meta.events
         events.register("before-call.s3", _follow_no_redirect)
         events.register("before-parse.s3", _drop_foreign_error_page)
@@ -111,6 +116,11 @@ class StoreConnection:
         self._client = None
         await self._kept.aclose()
 
+    async def wait_for_turn(self) -> None:
+        """Let the node's other work come between the many requests of a batch."""
+        async with self._turns:
+            await asyncio.sleep(0)
+
     async def request(self, operation: str, **arguments: object) -> Any:
         """Send one request, and return botocore's answer. The fields of its entries are text. Raises `StoreError`."""
         with self._translating_errors(operation):
@@ -123,6 +133,7 @@ class StoreConnection:
 
     async def head(self, bucket: str, key: str) -> Any:
         """The headers of an object, or of the 404 that says that there is none. Raises `StoreError`."""
+        await self.wait_for_turn()
         with self._translating_errors("head_object"):
             try:
                 return (await self._client.head_object(Bucket=bucket, Key=key))["ResponseMetadata"]["HTTPHeaders"]
@@ -134,8 +145,9 @@ class StoreConnection:
 
     async def pages(self, operation: str, **arguments: object) -> AsyncGenerator[Any, None]:
         """As `request`, for each page of a list."""
+        await self.wait_for_turn()
         with self._translating_errors(operation):
-            async for page in self._client.get_paginator(operation).paginate(**arguments):
+            async for page in self._paginator(operation).paginate(**arguments):
                 yield page
 
     @contextlib.contextmanager

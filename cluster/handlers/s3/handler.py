@@ -22,7 +22,7 @@ Must not know: aiobotocore.
 import asyncio
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
 from typing import ClassVar
 
@@ -30,28 +30,23 @@ from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
 from garbagetruck.cluster.handlers import changed, interface
-from garbagetruck.cluster.handlers.interface import (
-    ABSENT,
-    CleanupCall,
-    CleanupResult,
-    Handler,
-    NotYet,
-    ObservationError,
-    SizedIdentity,
-    Verdict,
-)
+from garbagetruck.cluster.handlers.batches import NOT_USED, BatchHandler, NotStarted, OnAnswer, in_step
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
+from garbagetruck.cluster.handlers.s3.looks import Looks, Shared
 from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate, stores_of
 from garbagetruck.cluster.handlers.s3.probes import Probes
-from garbagetruck.cluster.handlers.s3.removal import Contents, Removal
-from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal
+from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store
 
 CHECK_TIMEOUT_S = 20.0
 REACH_EVERY_S = 10.0
 """How long an answer of the endpoint shows that it can be reached. Stores charge for each request."""
 PORTIONS_REMEMBERED_MAX = 1_024
+DELETION_WAIT_S = 0.1
+"""How long a deletion waits for the others of its batch. Without a fence it must stay close to its comparison."""
 
 _IGNORES_CONDITIONS = (
     'the store does not heed If-Match, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
@@ -61,7 +56,7 @@ _MAY_IGNORE_CONDITIONS = (
 )
 
 
-class S3Handler(Handler):
+class S3Handler(BatchHandler):
     """Removes things from the named buckets of one store."""
 
     scheme: ClassVar[str] = SCHEME
@@ -75,6 +70,7 @@ class S3Handler(Handler):
         self._store = Store(self._connection, options.fence)
         self._probes = Probes(self._connection, self._store, options)
         self._batches = Batches(self._store, self._probes)
+        self._looks = Looks(self._store, options)
         self._heeds_conditions: set[str] = set()
         """Buckets that were seen to refuse a deletion whose condition does not hold."""
         self._portions: deque[tuple[str, str]] = deque(maxlen=PORTIONS_REMEMBERED_MAX)
@@ -142,29 +138,51 @@ class S3Handler(Handler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        place = locate(parameters, self._options.buckets)
-        try:
-            listing = await self._list(place)
-        except StoreError as error:
-            if error.put_off:
-                raise NotYet(str(error), again_in_s=error.again_in_s) from error
-            first_prefix = self._options.buckets[place.bucket][0]
-            of_target = error.of_target or (
-                error.denied and await self._problem_with(place.bucket, first_prefix) is None
-            )
-            raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
-        if listing.found and listing.is_complete and not listing.uploads and self._store.frees(place.bucket):
-            return SizedIdentity(listing.identity, sum(each.size for each in listing.found))
-        return listing.identity
+        return await self._observe(parameters, self._looks.first(parameters, Shared()))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        place = locate(call.parameters, self._options.buckets)
+        return await self._clean(call, self._looks.second(call.parameters, Shared(), call.identity))
+
+    @override
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+        """The answers come together, so that the batch is still one when it is cleaned."""
+        shared = await self._looks.share(parameters, SHARED_WAIT_S, is_first=True)
+        looks = (self._looks.first(each, shared) for each in parameters)
+        await in_step(looks, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
+
+    @override
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
+        wait_s = min(SHARED_WAIT_S, calls[0].remaining_s() * RESERVE_SHARE)
+        shared = await self._looks.share((each.parameters for each in calls), wait_s, is_first=False)
+
+        async def look(call: CleanupCall) -> Contents:
+            if not call.may_proceed():
+                raise NotStarted(NOT_USED)
+            return await self._looks.second(call.parameters, shared, call.identity)
+
+        await in_step(map(look, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer)
+
+    async def _observe(self, parameters: Mapping[str, str], look: Awaitable[Contents]) -> str:
         try:
-            listing = await self._list(place, confirm=call.identity != ABSENT)  # `observe` has confirmed that
+            listing = await look
+        except StoreError as error:
+            if error.put_off:
+                raise NotYet(str(error), again_in_s=error.again_in_s) from error
+            bucket = locate(parameters, self._options.buckets).bucket
+            first_prefix = self._options.buckets[bucket][0]
+            of_target = error.of_target or (error.denied and await self._problem_with(bucket, first_prefix) is None)
+            raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
+        if listing.found and listing.is_complete and not listing.uploads and self._store.frees(listing.place.bucket):
+            return interface.SizedIdentity(listing.identity, sum(each.size for each in listing.found))
+        return listing.identity
+
+    async def _clean(self, call: CleanupCall, look: Awaitable[Contents]) -> CleanupResult:
+        try:
+            listing = await look
             if listing.identity != call.identity:
                 return changed(call.identity, listing.identity).result(untouched=True)
-            if listing.found and (unfenced := await self._unfenced(place)) is not None:
+            if listing.found and (unfenced := await self._unfenced(listing.place)) is not None:
                 return CleanupResult.failed(unfenced, untouched=True)
         except StoreError as error:
             if error.put_off:
@@ -176,10 +194,10 @@ class S3Handler(Handler):
                 of_target=error.of_target,
                 untouched=True,
             )
-        removal = Removal(self._store, self._batches, place, call)
+        removal = Removal(self._store, self._batches, listing.place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
-        if place.is_prefix and listing.found and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
-            result = await self._look_again(place, listing.found) or result
+        if listing.place.is_prefix and listing.found and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
+            result = await self._look_again(listing.place, listing.found) or result
         if result.verdict is Verdict.GOES_ON:
             portion = (call.idempotency_key, call.identity)
             if portion in self._portions:  # or attempts would follow each other for ever, without a pause
@@ -197,25 +215,6 @@ class S3Handler(Handler):
         if any(each.key.startswith(folders) for each in left):
             return CleanupResult.goes_on("the objects that were removed have hidden others")
         return None
-
-    async def _list(self, place: Place, *, confirm: bool = True) -> Contents:
-        """List the objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`.
-
-        With `confirm`, a list without objects is followed by a look of another kind.
-        """
-        store, limit = self._store, self._options.objects_max
-        if place.upload_id:
-            wanted = Upload(place.key, place.upload_id)
-            return Contents((), (wanted,) if await store.has_upload(place.bucket, wanted) else (), is_complete=True)
-        if self._options.fence == "version":
-            limit = max(limit, 2)  # the latest version is listed first, and has to be deleted last
-        bucket, key = place.bucket, place.key
-        found, more = await (store.below if place.is_prefix else store.of_key)(bucket, key, limit, confirm=confirm)
-        unfinished = store.uploads_below if place.is_prefix else store.uploads
-        uploads, more_uploads = await unfinished(bucket, key, limit) if self._options.uploads else ([], False)
-        own_uploads = tuple(each for each in uploads if place.is_prefix or each.key == key)
-        is_complete = not more and not (more_uploads and len(own_uploads) == len(uploads))
-        return Contents(tuple(found), own_uploads, is_complete=is_complete)
 
     async def _unfenced(self, place: Place) -> str | None:
         """Return why the chosen fence does not hold in this bucket, or None. Raises `StoreError`."""

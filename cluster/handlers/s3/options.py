@@ -203,6 +203,10 @@ class Place:
         """The prefix one segment above. It is one of the operator's prefixes, or lies below one."""
         return self.key[: self.key.rfind("/", 0, -1) + 1]
 
+    def holds(self, key: str) -> bool:
+        """Whether this is the key, or lies below the prefix."""
+        return key.startswith(self.key) if self.is_prefix else key == self.key
+
     def target(self, store: str) -> str:
         """The canonical target. An object and what lies below its name as if it were a folder overlap."""
         segments = [quote(each, safe="") for each in self.key.rstrip("/").split("/")]

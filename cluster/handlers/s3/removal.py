@@ -40,6 +40,7 @@ ThingT = TypeVar("ThingT")
 class Contents:
     """What was found at a place."""
 
+    place: Place
     found: tuple[ObjectVersion, ...]
     uploads: tuple[Upload, ...]
     is_complete: bool
@@ -110,6 +111,9 @@ class Removal:
         await self._for_each(left, self._delete_alone, REQUESTS_IN_FLIGHT_MAX)
 
     async def _delete_alone(self, found: ObjectVersion) -> None:
+        await self._store.wait_for_turn()
+        if not self._may_proceed():
+            return
         try:
             removed = await self._store.delete(self._place.bucket, found)
         except StoreError as error:

@@ -11,15 +11,19 @@ Must not know: aiobotocore, claims, which things may be removed. Runs on one eve
 """
 
 import asyncio
+import math
 import re
+import time
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
+from email.utils import parsedate_to_datetime
 from typing import Any
 
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import NO_VERSION_IDS, GoneError, StoreError, UnfencedError, refusal
-from garbagetruck.cluster.handlers.s3.options import Fence
+from garbagetruck.cluster.handlers.s3.options import Fence, Place
 
 PAGE_MAX = 1_000
 """Entries in one page of a list: the most that AWS sends. Parsing a page blocks the loop."""
@@ -27,6 +31,8 @@ BUCKET_UPLOADS_MAX = 100_000
 """Unfinished uploads of a bucket that are searched where the store cannot list them by prefix."""
 SHARED_WAIT_S = 2.0
 """How long attempts wait for a request that they share. Then each sends its own."""
+SETTLED_S = 2.0
+"""An object of this age cannot be written again within the same second, even by a server whose clock lags a little."""
 
 NULL_VERSION = "null"
 """The id of what was written without versioning. The next such write has it, too. Every store takes it."""
@@ -79,23 +85,26 @@ class Store:
     def __init__(self, connection: StoreConnection, fence: Fence) -> None:
         self._connection = connection
         self._fence = fence
+        self.wait_for_turn = connection.wait_for_turn
         self._lists_by_prefix: set[str] = set()
         """Buckets that were seen to list unfinished uploads by the beginning of their keys."""
-        self._is_seaweedfs = self._is_minio = self._is_google = False
+        self._is_seaweedfs = self.is_minio = self._is_google = self._is_amazon = False
         """As the latest list has shown."""
+        self._clock_ahead_s = math.nan
+        """The store's clock is at least this far ahead of `time.monotonic`."""
         self._frees: dict[str, bool | None] = {}
         """By bucket, as its answers to deletions have shown."""
         self._versioning_requests: dict[str, _VersioningRequest] = {}
 
     # -- looking ------------------------------------------------------------------------------------------------
 
-    async def objects(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
+    async def objects(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
         """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
 
         def read(page: Any) -> list[ObjectVersion]:
             return [_generation(each) if self._fence == "gcs" else _object(each) for each in page.get("Contents", ())]
 
-        return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix)
+        return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix, **start)
 
     async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
@@ -112,9 +121,22 @@ class Store:
                 return False
             raise
 
-    async def versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
+    async def versions(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
         """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
-        return await self._listed("list_object_versions", _all_versions, limit, Bucket=bucket, Prefix=prefix)
+        return await self._listed("list_object_versions", _all_versions, limit, Bucket=bucket, Prefix=prefix, **start)
+
+    async def page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
+        """A page of objects or versions in key order, from shortly before the key `first`, and whether more follow."""
+        listing, marker = (self.versions, "KeyMarker") if self._fence == "version" else (self.objects, "StartAfter")
+        before = f"{first[:-1]}{chr(ord(first[-1]) - 1)}~" if "0" < first[-1] <= "z" else first[:-1]
+        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), **{marker: before} if before > prefix else {})
+        return sorted(found, key=lambda each: each.key), more
+
+    def page_shows(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
+        """Whether a page of `prefix` that reaches past a place has all that the place's own list would have."""
+        if self._is_seaweedfs:  # it does not list in key order
+            return bool(found) and not place.is_prefix and not (is_cut and self._fence == "version")
+        return bool(found) or not self.is_minio or prefix.startswith(place.parent)  # or an object above may hide it
 
     async def of_key(self, bucket: str, key: str, limit: int, *, confirm: bool) -> tuple[list[ObjectVersion], bool]:
         """The object of this key, or with the fence by version up to `limit` versions, and whether there may be more.
@@ -144,7 +166,7 @@ class Store:
                 if each.key != prefix and self._is_folder_of(each, left := each.key[:-1]):
                     problem = f"the object {left!r} is left: it has become a folder, and has no version to delete"
                     raise StoreError(f"{problem}; remove it with `weed shell`", of_target=True)
-        if self._is_minio and confirm and await self._hides_below(bucket, key):
+        if self.is_minio and confirm and await self._hides_below(bucket, key):
             problem = f"the store lists nothing below {prefix!r} while {key!r} is an object, or has versions"
             raise StoreError(f"{problem}, so objects may be left there; delete or move it", of_target=True)
         return [], more
@@ -170,11 +192,14 @@ class Store:
     async def _look_up(self, bucket: str, key: str) -> ObjectVersion | None:
         """The object of exactly this key. With the fence by version, its latest version, which may be a marker."""
         try:
-            headers = await self._connection.head(bucket, key)
+            return await self._head(bucket, key)
         except StoreError as error:
             if error.put_off:
                 raise
-            return await self._look_up_by_list(bucket, key) if self._is_minio else None
+            return await self._look_up_by_list(bucket, key) if self.is_minio else None
+
+    async def _head(self, bucket: str, key: str) -> ObjectVersion | None:
+        headers = await self._connection.head(bucket, key)
         version_id = {
             "version": headers.get("x-amz-version-id", NULL_VERSION),
             "gcs": headers.get("x-goog-generation", ""),
@@ -182,9 +207,20 @@ class Store:
         if headers.get("x-amz-delete-marker") == "true" and self._fence == "version":
             return ObjectVersion(key, "", 0, "", version_id, is_marker=True)
         size = int(headers.get("content-length", 0))
-        if "etag" not in headers or not (size or self._is_minio):  # some stores show a folder as an empty object
+        if "etag" not in headers or not (size or self.is_minio):  # some stores show a folder as an empty object
             return None
         return ObjectVersion(key, headers["etag"], size, headers.get("last-modified", ""), version_id)
+
+    def head_can_tell(self, listed: ObjectVersion, listed_s: float) -> bool:
+        """Whether `is_unchanged` notices every write after `listed_s`, though a header has only whole seconds."""
+        is_settled = _seconds(listed.modified) + SETTLED_S <= listed_s + self._clock_ahead_s
+        return is_settled or listed.version_id not in ("", NULL_VERSION)
+
+    async def is_unchanged(self, bucket: str, listed: ObjectVersion) -> bool:
+        """Whether a `HEAD` finds what was listed."""
+        if (now := await self._head(bucket, listed.key)) is None:
+            return False
+        return _seconds(now.modified) == _seconds(listed.modified) and replace(now, modified=listed.modified) == listed
 
     async def _look_up_by_list(self, bucket: str, key: str) -> ObjectVersion | None:
         """Where `HEAD` is denied or fails. MinIO answers a list of one entry by reading that key."""
@@ -221,9 +257,13 @@ class Store:
         below = sorted(each for each in everywhere if each.key.startswith(prefix))
         return below[:limit], len(below) > limit
 
+    def lists_uploads_by_prefix(self, bucket: str) -> bool:
+        """Whether that is known. MinIO's only wider list has just what the answering server began since its start."""
+        return self._is_amazon or self._fence == "gcs" or self._is_seaweedfs or bucket in self._lists_by_prefix
+
     async def _hides_uploads(self, bucket: str) -> bool:
         """Whether the bucket has an upload that a list by prefix may miss."""
-        if bucket in self._lists_by_prefix:
+        if self.lists_uploads_by_prefix(bucket):
             return False
         try:
             sample, _ = await self.uploads(bucket, "", 1)
@@ -293,10 +333,11 @@ class Store:
         return found, False
 
     def _recognize(self, headers: Any) -> None:
+        self._clock_ahead_s = _seconds(headers.get("date", "")) - time.monotonic()
         server = headers.get("server", "")
         self._is_seaweedfs = server.startswith("SeaweedFS")
-        self._is_google = server == "UploadServer"
-        self._is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
+        self._is_google, self._is_amazon = server == "UploadServer", server == "AmazonS3"
+        self.is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
 
     # -- removing -----------------------------------------------------------------------------------------------
 
@@ -401,6 +442,14 @@ def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
                 f"{operation}: asked for {prefix!r}, and the store listed {each.key!r}; nothing is removed there"
             )
     return found
+
+
+def _seconds(moment: str) -> float:
+    """The whole seconds of a time in a list or in a header. NaN, which equals nothing, if it cannot be read."""
+    try:
+        return (parsedate_to_datetime if moment.endswith("GMT") else datetime.fromisoformat)(moment).timestamp() // 1
+    except ValueError:
+        return math.nan
 
 
 def _current_objects(page: Any) -> list[ObjectVersion]:
