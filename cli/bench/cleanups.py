@@ -1,6 +1,6 @@
 """The scenarios in which cleanups fall due during a pause, and then all run.
 
-The time runs from the resume until the leader has none of the resources. Releases do not engage the brake. Meanwhile a
+The time runs from the resume until the cluster has none of the resources. Releases do not engage the brake. Meanwhile a
 lease is renewed at a steady pace, to show what the cleanups cost the holders that are still alive.
 """
 
@@ -28,7 +28,9 @@ from garbagetruck.cli.bench.subject import (
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2
 
 CLEANUPS = 10_000
-OBJECTS, PREFIX = 100_000, "garbage/"
+OBJECTS, LEASED_OBJECTS, PREFIX = 100_000, 1_500, "garbage/"
+REQUEST_KINDS = {"lists": "List", "heads": "HeadObject", "deletes": "Delete", "gets": "Get"}
+"""How MinIO's names for the requests of each kind begin."""
 CLEANED = "bench-cleanup"
 """The namespace of the resources."""
 RENEWALS_PER_S = 20
@@ -90,20 +92,41 @@ async def through_worker(subject: Subject, run: Run) -> list[Row]:
 
 async def prefix(subject: Subject, run: Run) -> list[Row]:
     """Operations are objects, all of one cleanup; percentiles are the renewals'. A probe would starve the store."""
-    count, store = run.operations or OBJECTS, subject.processes.minio
+    return [await _clean_bucket(subject, run, run.operations or OBJECTS, [{"prefix": PREFIX}])]
+
+
+async def objects(subject: Subject, run: Run) -> list[Row]:
+    """As `prefix`, with a lease for each object. The same objects are then deleted without a cluster."""
+    count, store = run.operations or LEASED_OBJECTS, subject.processes.minio
     assert store is not None, "the scenario asks for it"
-    run.note(f"making {count} objects and one lease")
+    row = await _clean_bucket(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
     store.fill(PREFIX, count)
-    cleanup = cleanup_spec_pb2.CleanupSpec(handler=minio.HANDLER, parameters={"prefix": PREFIX})
-    item = lease_pb2.AcquireItem(resource="objects", holder=subject.holder, ttl_ms=LEASE_TTL_MS, cleanup=cleanup)
+    with run.timed() as bare:
+        store.delete(PREFIX, count)
+    return [row | {"bare_delete_ms": milliseconds(bare.elapsed_ns)}]
+
+
+async def _clean_bucket(subject: Subject, run: Run, count: int, places: Sequence[dict[str, str]]) -> Row:
+    """Make `count` objects, and clean them through one lease for each place."""
+    store, leases = subject.processes.minio, []
+    assert store is not None, "the scenario asks for it"
+    run.note(f"making {count} objects and their leases")
+    store.fill(PREFIX, count)
     await subject.make_namespace(CLEANED)
-    await _make_due(subject, await subject.acquire_items(CLEANED, [item]))
-    store_s = processor_s([store.pid])
+    item = partial(lease_pb2.AcquireItem, holder=subject.holder, ttl_ms=LEASE_TTL_MS)
+    cleanups = [cleanup_spec_pb2.CleanupSpec(handler=minio.HANDLER, parameters=each) for each in places]
+    for items in batched([item(resource=str(n), cleanup=each) for n, each in enumerate(cleanups)], BATCH_ITEMS_MAX):
+        leases += await subject.acquire_items(CLEANED, items)
+    await _make_due(subject, leases)
+    before, store_s = store.requests(), processor_s([store.pid])
     cost, renewals = await _clean(subject, run, count)
     more = {"cleaned_ms": milliseconds(cost.elapsed_ns), "store_cpu_s": processor_s([store.pid], since_s=store_s)}
+    sent = store.requests() - before
+    for kind, name in REQUEST_KINDS.items():
+        more[f"{kind}_per_object"] = round(sum(sent[each] for each in sent if each.startswith(name)) / count, 3)
     if not store.is_empty():
-        raise BenchError("the cluster reports the prefix as cleaned, but objects still exist")
-    return [run.row(renewals, count, cost) | more | renewal_figures(renewals)]
+        raise BenchError("the cluster reports everything as cleaned, but objects still exist")
+    return run.row(renewals, count, cost) | more | renewal_figures(renewals)
 
 
 @asynccontextmanager
@@ -122,18 +145,18 @@ async def _make_due(subject: Subject, leases: Sequence[str]) -> None:
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         request = lease_pb2.BatchReleaseRequest(namespace=CLEANED, request_id=new_id(), lease_ids=lease_ids)
         await subject.leader.lease.BatchRelease(request, timeout=SETUP_TIMEOUT_S)
-    await until_usage([subject.leader], CLEANED, "due", len(leases))
+    await until_usage([subject.leader, subject.follower], CLEANED, "due", len(leases))
 
 
 async def _clean(subject: Subject, run: Run, things: int) -> tuple[Cost, Samples]:
     """Resume cleanups, and wait until all are done. Return their cost, and the renewals meanwhile."""
-    leader = subject.leader
+    watched = subject.follower if subject.processes.minio else subject.leader  # an older leader may be too busy
     resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     run.note("resuming cleanups")
     async with renewing(subject) as renewals:
         with run.timed() as cost:
-            await leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
-            await until_usage([leader], CLEANED, "resources", 0, wait_s=LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN)
+            await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
+            await until_usage([watched], CLEANED, "resources", 0, wait_s=LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN)
     return cost, renewals
 
 

@@ -1,16 +1,21 @@
-"""A throw-away MinIO on loopback, with one versioned bucket, for the scenario `cleanup-prefix`. Its methods block."""
+"""A throw-away MinIO on loopback, with one versioned bucket, for the cleanups of objects. Its methods block."""
 
+import base64
 import contextlib
+import hashlib
 import http.client
 import json
 import os
+import re
 import secrets
 import shutil
 import subprocess
 import time
+from collections import Counter
 from http import HTTPStatus
 from pathlib import Path
 
+from garbagetruck.base.batching import batched
 from garbagetruck.chaos.processes.lifetime import killed_with_parent
 from garbagetruck.cli.bench.load import BenchError
 from garbagetruck.cluster.local.ports import free_base_port
@@ -19,6 +24,7 @@ HANDLER, BUCKET, USER = "blobs", "bench", "bench"
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 TIMEOUT_S = 60.0
 POLL_S = 0.05
+_REQUESTS = re.compile(r'^minio_api_requests_total\{name="(\w+)".* (\S+)$', re.MULTILINE)
 
 
 class Minio:
@@ -54,6 +60,7 @@ class Minio:
             "MINIO_UPDATE": "off",
             "MINIO_CALLHOME_ENABLE": "off",
             "MINIO_BROWSER": "off",
+            "MINIO_PROMETHEUS_AUTH_TYPE": "public",
         }
         command = [shutil.which("minio") or "minio", "server", f"--address={self._address}", str(self._bucket.parent)]
         with (self._folder / "log").open("wb") as log:
@@ -81,6 +88,18 @@ class Minio:
             (folder := self._bucket / f"{prefix}{number}").mkdir()
             (folder / "xl.meta").write_bytes(stored)
 
+    def delete(self, prefix: str, count: int) -> None:
+        """Delete what `fill` has made with bare `DeleteObjects` of the most allowed. Its objects share a version id."""
+        version = re.findall("<VersionId>.*?</VersionId>", self._request("GET", f"/{BUCKET}?versions=").decode())[0]
+        for numbers in batched(range(count), 1_000):
+            objects = "".join(f"<Object><Key>{prefix}{number}</Key>{version}</Object>" for number in numbers)
+            self._request("POST", f"/{BUCKET}?delete=", f"<Delete>{objects}</Delete>".encode())
+
+    def requests(self) -> Counter[str]:
+        """How many requests MinIO has answered, by its names for them."""
+        metrics = self._request("GET", "/minio/metrics/v3/api/requests").decode()
+        return Counter({name: int(float(count)) for name, count in _REQUESTS.findall(metrics)})
+
     def is_empty(self) -> bool:
         """Whether the bucket lists no version of anything, and has none on its disk."""
         listed = self._request("GET", f"/{BUCKET}?versions=")
@@ -95,7 +114,8 @@ class Minio:
         """Only the signing is botocore's: its client would also read the user's own AWS settings."""
         from botocore import auth, awsrequest, credentials  # it comes with the extra `s3`
 
-        request = awsrequest.AWSRequest(method, f"http://{self._address}{path}", data=body)
+        digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+        request = awsrequest.AWSRequest(method, f"http://{self._address}{path}", {"Content-MD5": digest}, body)
         auth.S3SigV4Auth(credentials.Credentials(USER, self._password), "s3", "us-east-1").add_auth(request)
         try:
             with contextlib.closing(http.client.HTTPConnection(self._address, timeout=TIMEOUT_S)) as connection:

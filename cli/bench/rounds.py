@@ -57,7 +57,7 @@ def _require_means(names: Sequence[str], target: str) -> None:
     if target == "postgres" and find_spec("asyncpg") is None:
         raise UsageError("--target postgres needs the extra `postgres`; run `pip install asyncpg`")
     if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("aiobotocore")):
-        raise UsageError("cleanup-prefix needs the program `minio` on the PATH, and the extra `s3`; install them")
+        raise UsageError("cleaning objects needs the program `minio` on the PATH, and the extra `s3`; install them")
     if target not in TARGETS:
         other = _version_of(target)
         if newer := [name for name in names if SCENARIOS[name].version_min > other]:

@@ -556,6 +556,7 @@ SCENARIOS = {
         version_min=(0, 3),
     ),
     "cleanup-prefix": _large(cleanups.prefix, "a hundred thousand objects below one prefix on MinIO", minio=True),
+    "cleanup-objects": _large(cleanups.objects, "1,500 objects on MinIO, each with a lease of its own", minio=True),
     "lifecycle": _large(lifecycle.measure, "files are leased, created and forgotten, until the last is gone"),
     "list": _large(pages, "every page of a hundred thousand leases, and of their resources"),
     "temp-file": _large(temporary.measure, "temp_file blocks, in turns with session.lease blocks", version_min=(0, 4)),

@@ -143,6 +143,18 @@ def test_prefix_scenario_cleans_all_minio_objects(environment, tmp_path):
 
 
 @pytest.mark.long
+def test_objects_scenario_counts_requests(environment):
+    environment["PATH"] = f"{Path(programs.program('minio')).parent}:{environment['PATH']}"
+    flags = ["--scenario", "cleanup-objects", "--operations", "30", "-o", "json"]
+
+    (row,) = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert (row["operations"], row["errors"]) == (30, 0)
+    assert 0 < row["deletes_per_object"] < 1 < row["lists_per_object"] < 4
+    assert row["bare_delete_ms"] > 0
+
+
+@pytest.mark.long
 def test_filled_minio_is_not_reported_empty(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(Path(programs.program("minio")).parent), prepend=":")
     store = Minio(tmp_path / "minio")
@@ -151,6 +163,8 @@ def test_filled_minio_is_not_reported_empty(tmp_path, monkeypatch):
         assert store.is_empty()
         store.fill("garbage/", 3)
         assert not store.is_empty()
+        store.delete("garbage/", 3)
+        assert store.is_empty()
     finally:
         store.stop()
 

@@ -29,6 +29,7 @@ BY_NAME_ONLY = (
     "workers",
     "cleanup-worker",
     "cleanup-prefix",
+    "cleanup-objects",
     "lifecycle",
     "list",
     "temp-file",
