@@ -165,8 +165,9 @@ async def test_only_known_stores_share_the_first_search_for_uploads(kind, fence,
 
 
 @FENCES
-@pytest.mark.parametrize("server", ["minio_server", pytest.param("s3_server", marks=pytest.mark.long)])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 2))])
+@pytest.mark.long
+@pytest.mark.parametrize("server", ["minio_server", "s3_server"])
+@pytest.mark.parametrize("seed", range(3))
 async def test_i13_batch_observes_what_single_looks_do(request, server, fence, seed, monkeypatch):
     """Objects hide others, pages cut versions and prefixes, and some names sort around the slash."""
     chance = random.Random(seed)
