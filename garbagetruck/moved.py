@@ -84,6 +84,7 @@ MOVED = {
     "cluster.cleanup.listing": "cluster.cleanup.handler_list",
     "cluster.cleanup.running": "cluster.handlers.blocking",
     "cluster.cleanup.settings": "cluster.handlers.settings",
+    "cluster.cleanup.workers.pace": "cluster.cleanup.scheduling",
     "cluster.handlers.file.host": "cluster.handlers.file.worker_root",
     "cluster.handlers.file.neighbours": "cluster.handlers.file.markers",
     "cluster.handlers.file.places": "cluster.handlers.file.paths",

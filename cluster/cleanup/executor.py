@@ -3,8 +3,8 @@
 Invariants (I1, I4, I8):
 
 - Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Those
-  of workers have bounds of their own (`workers/dispatch.py`). Where no slots are configured, a `file` handler gains one
-  more attempt at once with each quick deletion, and loses them all with any other end, or when it is idle.
+  of workers have bounds of their own (`workers/dispatch.py`). Where no slots are configured, a quick `file` or `s3`
+  handler may run more, by its `Pace`.
 - A resource has one attempt at a time.
 - The backlog is read only as far as attempts start, so its length costs nothing.
 - A cleanup whose handler is unknown or disabled here is never claimed. An unknown handler is logged once.
@@ -32,7 +32,7 @@ from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import Rates, Slots, Turns
+from garbagetruck.cluster.cleanup.scheduling import Pace, Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster
@@ -43,8 +43,8 @@ from garbagetruck.cluster.machine.operations import OpenBreaker
 from garbagetruck.cluster.machine.queries import in_turn
 
 BUSY_POLL_S = 0.002
-QUICK_NS = NS_PER_S
-"""A quick attempt takes less than this from its start to its report."""
+QUICK_S = 1.0
+"""A quick batch takes less than this from its start to its report."""
 
 _log = structlog.get_logger(__name__)
 
@@ -107,15 +107,15 @@ class CleanupExecutor:
         self._node_id = node_id
         self._monotonic_ns = monotonic_ns
         self._random = random
-        self._slots = Slots(settings.slots_max, {})
+        self._slots = Slots(settings.slots_max, {}, settings.file_attempts_max)
         self._rates = Rates({}, monotonic_ns)
         self._running: Counter[str] = Counter()
         """Attempts by handler."""
         self._started: dict[Attempt, _Started] = {}
         self._changed: set[str] = set()
         """The handlers whose attempts have started or ended in this turn of the loop."""
-        self._gathering: list[str] = []
-        """The handlers that gather their calls, and so gain by larger batches than their slots allow."""
+        self._paces: dict[str, Pace] = {}
+        """Of the handlers that gather their calls, and so gain by larger batches than their slots allow."""
         self.roster = Roster(registry, self._wake)
         self._dispatcher = Dispatcher(
             ledger=ledger,
@@ -238,11 +238,11 @@ class CleanupExecutor:
             }
         )
         self._rates.set_rates({name: each.settings.rate for name, each in found.items()})
-        self._gathering = [
-            name
+        self._paces = {
+            name: Pace(QUICK_S)
             for name, each in found.items()
-            if each.built_in and each.settings.kind == "file" and each.settings.slots_max is None
-        ]
+            if each.built_in and each.settings.kind in ("file", "s3") and each.settings.slots_max is None
+        }
         self._wake()
 
     async def _patrol(self) -> None:
@@ -279,22 +279,23 @@ class CleanupExecutor:
         if self._slots.free:
             self._fill_slots(leadership)
             leadership.idle = self.running == running and bool(self._ledger.waiting_counts())
-        for handler in self._gathering:
-            if not self._running[handler]:
-                self._slots.narrow(handler)
 
     def _fill_slots(self, leadership: _Leadership) -> None:
-        def waiting(handler: str) -> Iterator[Resource]:
-            return self._choose(handler, self._ledger.waiting(handler), partial(self._slots.has_room, handler))
+        now_s, batch_max = self._monotonic_ns() / NS_PER_S, self._settings.file_attempts_max
+        ahead = Counter({handler: pace.ahead(batch_max, now_s) for handler, pace in self._paces.items()})
 
-        # Even a widened handler needs a free slot to go on. So the parts of a split batch start together again.
+        def waiting(handler: str) -> Iterator[Resource]:
+            has_room = partial(self._slots.has_room, handler, ahead[handler])
+            return self._choose(handler, self._ledger.waiting(handler), has_room)
+
+        # Even a quick handler needs a free slot to go on. So the parts of a split batch start together again.
         handlers = (each for each in self._registry.names if self._slots.has_slot(each) and self._may_begin(each))
         for resource in in_turn(map(waiting, self._turns.handlers(handlers))):
             assert resource.cleanup is not None, "a due resource has a cleanup"
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)
             assert registered is not None, "only registered handlers are asked for"
-            if self._rates.may(handler) and self._slots.take(handler):
+            if self._rates.may(handler) and self._slots.take(handler, ahead[handler]):
                 self._start(leadership, resource, registered, partial(self._slots.give_back, handler))
 
     def _fill_workers(self, leadership: _Leadership) -> None:
@@ -361,10 +362,11 @@ class CleanupExecutor:
         release()
         self._turns.ended(handler, key[0])
         self._count(handler, -1)
-        if then is Next.CLEANED and handler in self._gathering and self._monotonic_ns() - started_ns < QUICK_NS:
-            self._slots.widen(handler, self._settings.file_attempts_max)
-        else:
-            self._slots.narrow(handler)
+        if (pace := self._paces.get(handler)) and then is Next.CLEANED:
+            now_ns = self._monotonic_ns()
+            pace.finished(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
+        elif pace:
+            pace.failed()
         if then is Next.REST and not leadership.over:
             rest_s = self._settings.rest_ms / 1_000
             self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._rested, key)

@@ -1,4 +1,4 @@
-"""Which attempt starts next (`Turns`), how many run at once (`Slots`), and how often they start (`Rates`).
+"""Which attempt starts next (`Turns`), how many run at once (`Slots`, `Pace`), and how often they start (`Rates`).
 
 Together they keep the backlog or the slow cleanups of one namespace or handler from delaying the others. Everything
 runs on the executor's loop.
@@ -9,6 +9,7 @@ Must not know: what an attempt does.
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import TypeVar
 
 from garbagetruck.base.units import NS_PER_S
@@ -96,31 +97,22 @@ class Slots:
     `handlers_max` holds each handler's bound, or None for an equal share (at least 1). If the bounds add up to more
     than `slots_max`, one slot is reserved for each idle handler, up to a quarter of all slots.
 
-    `widen` lets a handler run attempts beyond its bound. Those occupy no slot, so they take nothing from the others.
+    A handler may run as many more as its `Pace` puts it `ahead`. Those occupy no slot, so they take nothing from the
+    others. Its bound and the extra attempts of all handlers stay within `attempts_max`.
     """
 
-    def __init__(self, slots_max: int, handlers_max: Mapping[str, int | None]) -> None:
+    def __init__(self, slots_max: int, handlers_max: Mapping[str, int | None], attempts_max: int = 0) -> None:
         self.free = self._slots_max = slots_max
+        self._attempts_max = attempts_max
         self._in_use: Counter[str] = Counter()
         """Only the handlers that have a slot in use."""
         self._extra: Counter[str] = Counter()
-        self._extra_max: Counter[str] = Counter()
         self.set_handlers(handlers_max)
 
     def set_handlers(self, handlers_max: Mapping[str, int | None]) -> None:
         """Share the slots anew. Those in use stay so."""
         share = max(1, self._slots_max // max(1, len(handlers_max)))
         self._handlers_max = {name: min(self._slots_max, bound or share) for name, bound in handlers_max.items()}
-        self._extra_max.clear()
-
-    def widen(self, handler: str, attempts_max: int) -> None:
-        """Allow the handler one more attempt at once, up to `attempts_max` less what other handlers have gained."""
-        if self._handlers_max.get(handler, attempts_max) + sum(self._extra_max.values()) < attempts_max:
-            self._extra_max[handler] += 1
-
-    def narrow(self, handler: str) -> None:
-        """Allow it only its slots again."""
-        self._extra_max.pop(handler, None)
 
     def in_use(self, handler: str) -> int:
         """How many slots a handler occupies."""
@@ -134,16 +126,18 @@ class Slots:
         idle = max(0, len(self._handlers_max) - len(self._in_use))
         return self.free > (min(idle, self._slots_max // RESERVED_SHARE) if used else 0)
 
-    def has_room(self, handler: str) -> bool:
+    def has_room(self, handler: str, ahead: int = 0) -> bool:
         """Whether the handler may start one more attempt, in a slot or beyond."""
-        return self._extra[handler] < self._extra_max[handler] or self.has_slot(handler)
+        if self._extra[handler] < ahead and self._handlers_max[handler] + self._extra.total() < self._attempts_max:
+            return True
+        return self.has_slot(handler)
 
-    def take(self, handler: str) -> bool:
+    def take(self, handler: str, ahead: int = 0) -> bool:
         """Make room for an attempt; False, and nothing changed, when there is none for this handler."""
         if self.has_slot(handler):
             self.free -= 1
             self._in_use[handler] += 1
-        elif self._extra[handler] < self._extra_max[handler]:
+        elif self.has_room(handler, ahead):
             self._extra[handler] += 1
         else:
             return False
@@ -159,6 +153,50 @@ class Slots:
         self._in_use[handler] -= 1
         if not self._in_use[handler]:
             del self._in_use[handler]
+
+
+AHEAD_S = 0.2
+AHEAD_MAX = 500
+VALID_S = 1.0
+"""A pace starts anew when nothing has finished for this long."""
+MEAN_OF = 64
+"""The mean follows about this many cleanups, so that one pause of a process does not undo it."""
+
+
+@dataclass(slots=True)
+class Pace:
+    """How many attempts a worker, or a handler that works in batches, gets beyond its own bound.
+
+    Two log entries take far longer than a quick deletion, so attempts have to share them. But each holds a claim, and
+    nobody else can have it. So there are as many as it has just shown that it can work off in `within_s`. They start
+    at none, and grow by at most one for each cleanup.
+    """
+
+    within_s: float = AHEAD_S
+    _earned: int = 0
+    _mean_s: float = 0.0
+    _valid_until_s: float = 0.0
+
+    def ahead(self, concurrency: int, now_s: float) -> int:
+        """`concurrency`: how many cleanups it works on at once."""
+        if now_s >= self._valid_until_s:
+            return 0
+        return min(self._earned, concurrency * int(self.within_s / self._mean_s))
+
+    def finished(self, busy_s: float, now_s: float) -> None:
+        """Count a cleanup that took `busy_s`. A worker that does not tell that time earns nothing."""
+        if busy_s <= 0:
+            return
+        self._earned = min(self._earned + 1, AHEAD_MAX) if now_s < self._valid_until_s else 1
+        self._mean_s += (busy_s - self._mean_s) / min(self._earned, MEAN_OF)
+        self._valid_until_s = now_s + VALID_S
+
+    def failed(self) -> None:
+        """Failing quickly earns nothing: it would use up the attempts of many cleanups before a breaker opens."""
+        self._earned //= 2
+
+    def not_started(self) -> None:
+        self._earned = 0
 
 
 class Rates:

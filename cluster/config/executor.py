@@ -36,7 +36,7 @@ class ExecutorSettings:
     slots_max: int = 64
     """Attempts at once, over all handlers."""
     file_attempts_max: int = 0
-    """A `file` handler without a bound of its own may run this many while they are quick, whatever `slots_max` is."""
+    """A quick `file` or `s3` handler without a bound of its own may run this many, whatever `slots_max` is."""
     attempt_timeout_ms: int = 30_000
     """How long an attempt may take, from the proposal of its claim, unless its handler has its own."""
     observe_timeout_ms: int = 10_000

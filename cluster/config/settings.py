@@ -233,7 +233,7 @@ class CleanupSection:
 
     slots: Annotated[int | None, whole(1, SLOTS_MAX, "cleanups")] = None
     """Cleanups that run at once. A handler's table may set its own `slots`; the other handlers get equal shares. Unset,
-    there are 64, and a `file` handler without `slots` runs up to 256 while its deletions are quick."""
+    there are 64, and a `file` or `s3` handler without `slots` runs up to 256 while its deletions are quick."""
     attempt_timeout_ms: Annotated[int, ATTEMPT_TIMEOUT] = _EXECUTOR.attempt_timeout_ms
     """How long one attempt may take before it is cancelled and counted as failed. A handler's table may set its own."""
     handlers_file: Annotated[Path | None, FILE] = None

@@ -23,8 +23,8 @@ import structlog
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.cleanup.scheduling import Pace
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.workers.pace import Pace
 from garbagetruck.cluster.errors import NotLeader, Overloaded
 from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.v1 import worker_pb2

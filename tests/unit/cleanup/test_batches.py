@@ -185,11 +185,13 @@ async def test_i8_lost_leadership_drops_gathered_claims():
     assert ledger.proposals == []
 
 
-async def test_file_batches_grow_then_reset_when_idle():
-    stage = Stage(FakeLedger(*backlog(120)), settings=WIDENING, kind="file")
+@pytest.mark.parametrize("kind", ["file", "s3"])
+async def test_quick_batches_grow_then_reset_when_idle(kind):
+    stage = Stage(FakeLedger(*backlog(120)), settings=WIDENING, kind=kind)
     async with leading(stage):
         await stage.ledger.reports_reach(120)
         await turns()
+        stage.clock.advance_ms(1_000)
         stage.ledger.add(*backlog(24))
         await stage.ledger.reports_reach(144)
     assert sizes(stage.ledger, ClaimCleanup) == [8, 16, 32, 32, 32, 8, 16]

@@ -54,12 +54,11 @@ def test_at_most_quarter_of_slots_is_reserved() -> None:
     assert sum(slots.take("busy") for _ in range(20)) == 6
 
 
-def test_widened_handlers_share_separate_limit() -> None:
-    slots = Slots(6, {"a": None, "b": None, "c": None})
-    for name in "ab" * 20:
-        slots.widen(name, 10)
-    assert [sum(slots.take(name) for _ in range(20)) for name in "abc"] == [6, 6, 2]
-    slots.narrow("a")
-    for _ in range(6):
+def test_quick_handlers_share_separate_limit() -> None:
+    slots = Slots(6, {"a": None, "b": None, "c": None}, attempts_max=10)
+    ahead = {"a": 5, "b": 20, "c": 0}
+    assert [sum(slots.take(name, ahead[name]) for _ in range(20)) for name in "abc"] == [7, 5, 2]
+    for _ in range(7):
         slots.give_back("a")
     assert sum(slots.take("a") for _ in range(20)) == 2
+    assert sum(slots.take("b", 20) for _ in range(20)) == 5

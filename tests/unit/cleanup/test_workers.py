@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from garbagetruck.cluster.access.grants import Grant
+from garbagetruck.cluster.cleanup.scheduling import VALID_S
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.workers.pace import VALID_S
 from garbagetruck.cluster.cleanup.workers.roster import ABSENT_AFTER_S, CONTESTED_S, OVERTAKEN_S
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.gateway import WorkerRefused
