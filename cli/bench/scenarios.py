@@ -182,6 +182,7 @@ EXPIRY_TTL_MS = 4_000
 POLL_BEFORE_S = 0.2
 PROBED_NS = 2 * NS_PER_S
 """How long the probe's calls count from the deadline on; longer if the leases take longer to end."""
+BYSTANDER = "bench-bystander"
 
 
 async def mass_expiry(subject: Subject, run: Run) -> list[Row]:
@@ -211,8 +212,10 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
         with run.timed() as cost:
             await asyncio.gather(*map(shorten, batched(leases, BATCH_ITEMS_MAX)))
             deadline_ns = max(sent_ns) + EXPIRY_TTL_MS * NS_PER_MS  # the earliest time at which the last lease may end
-            await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S - POLL_BEFORE_S)
-            ended_ns = await until_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
+            bystander = asyncio.create_task(_release_meanwhile(subject, namespace, deadline_ns))
+            async with cleanups.renewing(subject) as renewals:
+                await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S - POLL_BEFORE_S)
+                ended_ns = await until_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
             probed_until_ns = max(ended_ns, deadline_ns + PROBED_NS)
             await asyncio.sleep(max(0, probed_until_ns - time.perf_counter_ns()) / NS_PER_S)
         samples = probe.samples([(deadline_ns, probed_until_ns)])
@@ -220,6 +223,7 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
             "holders": holders,
             "ended_ms": milliseconds(ended_ns - deadline_ns),
             "deadlines_spread_ms": milliseconds(max(sent_ns) - min(sent_ns)),
+            "bystander_waited_ms_max": milliseconds(max(await bystander)),
         }
         if (await read_locally(subject.leader, namespace)).brake_state.engaged:
             row["brake"] = "engaged"
@@ -231,7 +235,23 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
         "probe_operations": len(samples.latencies_ns),
         "probe_p99_ms": row["p99_ms"],
         "probe_max_ms": samples.percentile_ms(1),
+        **cleanups.renewal_figures(renewals),
     }
+
+
+async def _release_meanwhile(subject: Subject, expiring: str, deadline_ns: int) -> list[int]:
+    """Release resources of another namespace, one after another. Return how long each outlasted its grace."""
+    await subject.make_namespace(BYSTANDER)
+    grace_ns = (await read_locally(subject.leader, BYSTANDER)).cleanup.grace_ms_min * NS_PER_MS
+    await asyncio.sleep((deadline_ns - grace_ns - time.perf_counter_ns()) / NS_PER_S)
+    waited_ns: list[int] = []
+    while not waited_ns or (await read_locally(subject.leader, expiring)).usage.leases:
+        (lease_id,) = await subject.acquire_many(1, namespace=BYSTANDER)
+        request = lease_pb2.ReleaseRequest(namespace=BYSTANDER, request_id=new_id(), lease_id=lease_id)
+        due_ns = time.perf_counter_ns() + grace_ns
+        await subject.leader.lease.Release(request, timeout=SETUP_TIMEOUT_S)
+        waited_ns.append(await until_usage([subject.leader], BYSTANDER, "resources", 0) - due_ns)
+    return waited_ns
 
 
 # -- Failover ----------------------------------------------------------------------------------------------------------

@@ -261,3 +261,13 @@ def test_other_target_is_compared_with_self(environment, tmp_path, target):
     assert [row["target"] for row in rows] == ["self", "self", target, target]
     assert {(row["operations"], row["errors"]) for row in rows} == {(20, 0)}
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.long
+def test_mass_expiry_scenario_reports_the_bystander(environment):
+    flags = ["--scenario", "mass-expiry", "--operations", "200", "-o", "json"]
+
+    rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=110))
+
+    assert [row["holders"] for row in rows] == [200, 1]
+    assert all(row["bystander_waited_ms_max"] > 0 and row["renewal_p99_ms"] > 0 for row in rows)
