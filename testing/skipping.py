@@ -101,7 +101,8 @@ class SkippingMachine(Machine):
 
     def first_deadline_ms(self, until_ms: int) -> int | None:
         """As `next_deadline_ms`, without the obsolete timers up to `until_ms`, each of which would cost a step."""
-        self._state.timers.next_due(until_ms)
+        for lane in self._state.timers.lanes(until_ms):
+            self._state.timers.next_due(lane, until_ms)
         return self.next_deadline_ms()
 
     def holders_of_sessions(self) -> dict[str, str]:

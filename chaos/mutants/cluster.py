@@ -83,10 +83,10 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
         return None if deadline_ms is None else deadline_ms - early(kind)
 
     patch.setattr(State, "deadline_of", early_deadline_of)
-    patch.setattr(Timers, "schedule", lambda self, at_ms, kind, key: schedule(self, at_ms - early(kind), kind, key))
+    patch.setattr(Timers, "schedule", lambda self, at_ms, kind, *of: schedule(self, at_ms - early(kind), kind, *of))
     # A node that restores a snapshot must be equally early, or the mutant itself would make states diverge.
     patch.setattr(
-        Timers, "schedule_all", lambda self, at_ms, kind, keys: schedule_all(self, at_ms - early(kind), kind, keys)
+        Timers, "schedule_all", lambda self, at_ms, kind, *of: schedule_all(self, at_ms - early(kind), kind, *of)
     )
 
 

@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     Breaker,
+    EndReason,
     EventType,
     FleetBrake,
     FleetSettings,
@@ -70,6 +71,29 @@ def limit_ms(state: State, resource: Resource) -> int:
     if resource.ends is None or resource.leases:
         return 0
     return resource.orphaned_ms + state.grace_ms(resource) + state.namespaces[resource.namespace].brake_wait_ms_max
+
+
+def may_engage(state: State, namespace: Namespace) -> bool:
+    """Whether expiries that are due, but not swept yet, could engage a brake that holds the namespace's orphans.
+
+    The fleet's brake also counts silent holders, so one more loss in any namespace that it counts may be enough.
+    """
+    if not namespace.brake.enabled:
+        return False
+    name = namespace.name
+    if state.fleet is not None and state.fleet.settings.enabled:
+        busy = {each for each, _ in state.timers.lanes(state.clock_ms)}.union(state.draining.ids)
+        return any(_may_lose_holder(state, each) for each in busy)
+    losses_max = len(state.expired_holders.get(name, ())) + state.renewers_with_leases.get(name, 0)
+    return losses_max >= namespace.brake.holders_min and _may_lose_holder(state, name)
+
+
+def _may_lose_holder(state: State, name: str) -> bool:
+    if not state.renewers_with_leases.get(name) or not _is_counted(state.namespaces[name]):
+        return False
+    ended = state.draining.oldest(name)  # a session expires only once all that ended before it are swept
+    has_expired = ended is not None and ended.reason is EndReason.EXPIRED
+    return has_expired or state.timers.next_due((name, True), state.clock_ms) is not None
 
 
 def note_expiry(state: State, namespace_name: str, holder: str) -> None:
@@ -186,8 +210,12 @@ def _too_many(settings: BrakeSettings | FleetSettings, missing: int, known: int)
 
 def _counted(state: State, scope: str) -> list[Namespace]:
     if scope == FLEET:
-        return [each for each in state.namespaces.values() if each.brake.enabled and not each.brake_engaged]
+        return [each for each in state.namespaces.values() if _is_counted(each)]
     return [state.namespaces[scope]]
+
+
+def _is_counted(namespace: Namespace) -> bool:
+    return namespace.brake.enabled and not namespace.brake_engaged
 
 
 def _since_ms(state: State, scope: str) -> int | None:

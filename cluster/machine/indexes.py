@@ -6,11 +6,11 @@ An index is derived from the tables. It is in no snapshot and no digest, and is 
 import heapq
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from enum import IntEnum
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -83,6 +83,9 @@ class Multimap(Generic[K, V]):
 
     def __len__(self) -> int:
         return len(self._rows)
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._rows)
 
     def __contains__(self, key: K) -> bool:
         return key in self._rows
@@ -456,8 +459,8 @@ def _host_of(resource: Resource) -> str:
 
 # -- Timers ------------------------------------------------------------------------------------------------------------
 # A renewal costs no timer work: the old entry stays, and is rescheduled when it reaches the front. That happens no
-# later than the true deadline, and before any later entry is taken. So things fall due in the order (deadline, kind,
-# key), even on nodes whose entries differ.
+# later than the true deadline, and before any later entry is taken. So the things of a lane fall due in the order
+# (deadline, kind, key), even on nodes whose entries differ. A backlog in one lane hides nothing that is due in another.
 #
 # An obsolete entry also stays until it reaches the front, which may take 30 days. `tidy` keeps their number in
 # proportion to the live ones, a bounded part at a time.
@@ -480,12 +483,16 @@ class TimerKind(IntEnum):
 TimerKey = str | tuple[str, str]
 """Keys of one kind are of one type."""
 Timer = tuple[int, TimerKind, TimerKey]
+Lane = tuple[str, bool]
+"""A namespace, and whether these are the timers of its leases and sessions, or else those of its resources."""
+ONE_LANE: Lane = ("", True)
+"""Holds all timers without `Features.fair_sweep`."""
 
 _KINDS = tuple(TimerKind)
 
 
 class Agenda:
-    """A priority queue in the order (deadline, kind, key).
+    """A priority queue for each lane, in the order (deadline, kind, key).
 
     Entries of one deadline and kind share one number, the moment, so that a million stay small. A moment with one entry
     stores the bare key, and one with several a heap of keys.
@@ -494,34 +501,36 @@ class Agenda:
     __slots__ = ("_count", "_keys", "_moments")
 
     def __init__(self) -> None:
-        self._moments: list[int] = []
-        """A heap of distinct deadlines, each with its kind in the lowest bits."""
-        self._keys: dict[int, TimerKey | list[TimerKey]] = {}
+        self._moments: dict[Lane, list[int]] = defaultdict(list)
+        """Heaps of distinct deadlines, each with its kind in the lowest bits. None is empty."""
+        self._keys: dict[Lane, dict[int, TimerKey | list[TimerKey]]] = defaultdict(dict)
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def push(self, deadline_ms: int, kind: TimerKind, key: TimerKey) -> None:
-        moment = deadline_ms << KIND_BITS | kind
-        keys = self._keys.get(moment)
+    def push(self, lane: Lane, deadline_ms: int, kind: TimerKind, key: TimerKey) -> bool:
+        """Return whether the lane's earliest deadline may have changed."""
+        moment, moments, keys_at = deadline_ms << KIND_BITS | kind, self._moments[lane], self._keys[lane]
+        keys = keys_at.get(moment)
         if keys is None:
-            self._keys[moment] = key
-            heapq.heappush(self._moments, moment)
+            keys_at[moment] = key
+            heapq.heappush(moments, moment)
         elif isinstance(keys, list):
             heapq.heappush(keys, key)  # of one kind: all strings, or all pairs
         else:
-            self._keys[moment] = [keys, key] if keys < key else [key, keys]  # type: ignore[operator]
+            keys_at[moment] = [keys, key] if keys < key else [key, keys]  # type: ignore[operator]
         self._count += 1
+        return moments[0] == moment
 
-    def push_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey]) -> None:
+    def push_all(self, lane: Lane, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey]) -> None:
         """Bulk `push` for one moment."""
         first, *others = keys
-        self.push(deadline_ms, kind, first)
+        self.push(lane, deadline_ms, kind, first)
         if not others:
             return
         moment = deadline_ms << KIND_BITS | kind
-        there = self._keys[moment]
+        there = self._keys[lane][moment]
         listed = there if isinstance(there, list) else [there]
         if len(others) < len(listed):
             for key in others:
@@ -529,44 +538,50 @@ class Agenda:
         else:
             listed += others
             heapq.heapify(listed)
-        self._keys[moment] = listed
+        self._keys[lane][moment] = listed
         self._count += len(others)
 
-    def has_due(self, clock_ms: int) -> bool:
-        return self._count > 0 and self._moments[0] >> KIND_BITS <= clock_ms
+    def first_deadlines(self) -> list[tuple[int, Lane]]:
+        """The earliest deadline of each lane."""
+        return [(moments[0] >> KIND_BITS, lane) for lane, moments in self._moments.items()]
 
-    def first(self) -> Timer:
-        """The earliest entry. There must be one."""
-        moment = self._moments[0]
-        keys = self._keys[moment]
+    def first(self, lane: Lane) -> Timer | None:
+        """The lane's earliest entry."""
+        if (moments := self._moments.get(lane)) is None:
+            return None
+        moment = moments[0]
+        keys = self._keys[lane][moment]
         return moment >> KIND_BITS, _KINDS[moment & KIND_MASK], keys[0] if isinstance(keys, list) else keys
 
-    def pop(self) -> None:
-        """Remove the earliest entry."""
-        moment = self._moments[0]
-        keys = self._keys[moment]
+    def pop(self, lane: Lane) -> None:
+        """Remove the lane's earliest entry."""
+        keys = self._keys[lane][self._moments[lane][0]]
         self._count -= 1
         if isinstance(keys, list) and len(keys) > 1:
             heapq.heappop(keys)
-            return
-        heapq.heappop(self._moments)
-        del self._keys[moment]
+        else:
+            self._forget(lane, heapq.heappop(self._moments[lane]))
 
-    def pop_any(self) -> Timer:
+    def pop_any(self) -> tuple[Lane, Timer]:
         """Remove the entry that is cheapest to remove. There must be one."""
-        moment = self._moments[-1]  # a heap without its last entry is still a heap
-        keys = self._keys[moment]
+        lane, moments = next(iter(self._moments.items()))
+        moment = moments[-1]  # a heap without its last entry is still a heap
+        keys = self._keys[lane][moment]
         self._count -= 1
         key = keys.pop() if isinstance(keys, list) else keys
         if not isinstance(keys, list) or not keys:
-            self._moments.pop()
-            del self._keys[moment]
-        return moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key
+            self._forget(lane, moments.pop())
+        return lane, (moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key)
+
+    def _forget(self, lane: Lane, moment: int) -> None:
+        del self._keys[lane][moment]
+        if not self._keys[lane]:
+            del self._keys[lane], self._moments[lane]
 
     def entries(self) -> list[Timer]:
         """All of them, in no order."""
         found: list[Timer] = []
-        for moment, keys in self._keys.items():
+        for moment, keys in chain.from_iterable(each.items() for each in self._keys.values()):
             listed = keys if isinstance(keys, list) else [keys]
             found += [(moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key) for key in listed]
         return found
@@ -582,12 +597,13 @@ Deadline = Callable[[TimerKind, TimerKey], int | None]
 
 
 class Timers:
-    """The entries are only hints: `deadline_of` gives the true deadline."""
+    """The entries are only hints: `deadline_of` gives the true deadline. `fair`: each namespace has its own lanes."""
 
-    __slots__ = ("_added", "_agenda", "_deadline_of", "_moved", "_old", "_tidying")
+    __slots__ = ("_added", "_agenda", "_deadline_of", "_fair", "_fronts", "_moved", "_old", "_tidying")
 
-    def __init__(self, deadline_of: Deadline) -> None:
+    def __init__(self, deadline_of: Deadline, *, fair: bool = False) -> None:
         self._deadline_of = deadline_of
+        self._fair = fair
         self._agenda = Agenda()
         self._old = Agenda()
         """The agenda that is being tidied. Its entries move to `_agenda`, and none are added."""
@@ -595,44 +611,55 @@ class Timers:
         """Keys that this tidying has moved already, so that their duplicates can be dropped."""
         self._tidying = False
         self._added = 0
+        self._fronts: list[tuple[int, Lane]] | None = None
+        """Caches `_first_deadlines`, so that idle namespaces cost a batch nothing."""
 
     def __len__(self) -> int:
         return len(self._agenda) + len(self._old)
 
-    def schedule(self, deadline_ms: int, kind: TimerKind, key: TimerKey) -> None:
+    def schedule(self, deadline_ms: int, kind: TimerKind, key: TimerKey, namespace: str) -> None:
         """Needed when a thing is new, or its deadline moved earlier."""
-        self._agenda.push(deadline_ms, kind, key)
+        if self._agenda.push(self.lane(namespace, key), deadline_ms, kind, key):
+            self._fronts = None
         self._added += 1
 
-    def schedule_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey]) -> None:
+    def schedule_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey], namespace: str) -> None:
         """Bulk `schedule` for one deadline."""
-        self._agenda.push_all(deadline_ms, kind, keys)
+        self._agenda.push_all(self.lane(namespace, keys[0]), deadline_ms, kind, keys)
         self._added += len(keys)
+        self._fronts = None
 
-    def next_due(self, clock_ms: int) -> tuple[TimerKind, TimerKey] | None:
-        """The next thing that is due at `clock_ms`, None when there is none.
+    def lane(self, namespace: str, key: TimerKey) -> Lane:
+        return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
+
+    def lanes(self, clock_ms: int) -> set[Lane]:
+        """The lanes in which something may be due. Only `next_due` answers alike on every node."""
+        fronts = self._first_deadlines()
+        return {lane for _, lane in fronts[: bisect_left(fronts, (clock_ms + 1,))]}
+
+    def next_due(self, lane: Lane, clock_ms: int) -> tuple[TimerKind, TimerKey] | None:
+        """The lane's next thing that is due at `clock_ms`, None when there is none.
 
         Puts entries back whose deadline moved. What is next stays next until it is taken.
         """
-        while True:
-            agenda = self._first() if self._tidying else self._agenda
-            if not agenda.has_due(clock_ms):
-                return None
-            scheduled_ms, kind, key = agenda.first()
+        while (first := self._first(lane).first(lane)) is not None and first[0] <= clock_ms:
+            scheduled_ms, kind, key = first
             deadline_ms = self._deadline_of(kind, key)
             if deadline_ms == scheduled_ms:
                 return kind, key
-            agenda.pop()
+            self.take(lane)
             if deadline_ms is not None and deadline_ms > scheduled_ms:  # an earlier deadline has its own entry
-                self._agenda.push(deadline_ms, kind, key)
+                self._agenda.push(lane, deadline_ms, kind, key)
+        return None
 
-    def take(self) -> None:
+    def take(self, lane: Lane) -> None:
         """Remove the entry that `next_due` returned."""
-        (self._first() if self._tidying else self._agenda).pop()
+        self._first(lane).pop(lane)
+        self._fronts = None
 
     def earliest_ms(self) -> int | None:
         """No later than the first stamp at which something is due; None when nothing waits."""
-        return self._first().first()[0] if self else None
+        return self._first_deadlines()[0][0] if self else None
 
     def tidy(self, living: int) -> None:
         """Drop obsolete entries once they outnumber the `living` things. The work follows recent additions."""
@@ -643,11 +670,12 @@ class Timers:
             self._moved = {kind: set() for kind in TimerKind}
             self._old, self._agenda, self._tidying = self._agenda, Agenda(), True
         for _ in range(min(step, len(self._old))):
-            scheduled_ms, kind, key = self._old.pop_any()
+            lane, (scheduled_ms, kind, key) = self._old.pop_any()
             deadline_ms = self._deadline_of(kind, key)
             if deadline_ms is not None and deadline_ms >= scheduled_ms and key not in self._moved[kind]:
                 self._moved[kind].add(key)
-                self._agenda.push(deadline_ms, kind, key)
+                self._agenda.push(lane, deadline_ms, kind, key)
+        self._fronts = None
         if not self._old:
             self._tidying, self._moved = False, {}
 
@@ -655,8 +683,13 @@ class Timers:
         """All entries, obsolete ones included, in no order."""
         return self._agenda.entries() + self._old.entries()
 
-    def _first(self) -> Agenda:
-        """The agenda whose first entry is the earlier one."""
-        if not self._old:
+    def _first_deadlines(self) -> list[tuple[int, Lane]]:
+        if self._fronts is None:
+            self._fronts = sorted(self._agenda.first_deadlines() + self._old.first_deadlines())
+        return self._fronts
+
+    def _first(self, lane: Lane) -> Agenda:
+        """The agenda whose first entry in this lane is the earlier one."""
+        if not self._tidying or (old := self._old.first(lane)) is None:
             return self._agenda
-        return self._old if not self._agenda or self._old.first() < self._agenda.first() else self._agenda
+        return self._old if (new := self._agenda.first(lane)) is None or old < new else self._agenda

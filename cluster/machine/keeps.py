@@ -321,4 +321,4 @@ def sweep(state: State) -> None:
     if _take_back(state, resource, state.bounds.expirations_per_batch_max):
         state.unkeepings.pop(resource.key)
         if state.blocked.discard(resource.key):
-            state.timers.schedule(resource.due_ms, TimerKind.CLEANUP_DUE, resource.key)
+            state.timers.schedule(resource.due_ms, TimerKind.CLEANUP_DUE, resource.key, resource.namespace)

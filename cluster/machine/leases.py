@@ -236,7 +236,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             if _was_delayed(state, operation, lease.deadline_ms - lease.ttl_ms, 0):
                 remaining.append(lease.deadline_ms - clock_ms)
                 continue
-            state.timers.schedule(deadline_ms + 1, TimerKind.LEASE, lease_id)  # the old timer would fire too late
+            state.timers.schedule(deadline_ms + 1, TimerKind.LEASE, lease_id, namespace)  # the old one is too late
         remaining.append(ttl_ms)
         prolonged[lease_id] = replace(lease, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
         mark = marks.get(lease_id)  # a refusal's mark has no certificate

@@ -203,7 +203,7 @@ def _apply(state: State, operation: Any) -> Outcome:
 def _claim(state: State, operation: operations.ClaimCleanup) -> Outcome:
     if operation.namespace not in state.namespaces.rows:
         return namespaces.unknown(operation.namespace)
-    return cleanups.claim(state, operation, sweep_behind=sweep.behind(state))
+    return cleanups.claim(state, operation, sweep_behind=sweep.blocks_all(state))
 
 
 def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:

@@ -3,12 +3,12 @@
 A claim is refused for the first of these:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. It has a hold.
-3. A pause, a brake or a quarantine stops its namespace: see `Stop`.
-4. The sweep is behind.
+3. A pause, a brake or a quarantine stops its namespace, or a brake may be about to: see `Stop`.
+4. The sweep is behind, at a feature level without a fair sweep.
 5. The circuit breaker of its handler is open.
 
 `State.ready` indexes the resources that pass 1 and 2, so the leader's choice never scans the others. Nothing here
-changes the state. Callers pass in `sweep.behind`, because the sweep depends on this module.
+changes the state. Callers pass in `sweep.blocks_all`, because the sweep depends on this module.
 """
 
 from collections.abc import Iterable, Iterator
@@ -55,10 +55,13 @@ class Stop(Enum):
     """The fleet's brake is engaged, or was just released."""
     RETIMING = auto()
     """A new minimum grace has not reached all orphans yet."""
+    UNSWEPT = auto()
+    """Expiries that are not swept yet may engage a brake."""
 
 
 _RETIMING = "the namespace's new minimum grace is still being applied"
-_BRAKES = (Stop.BRAKE, Stop.BRAKE_RELEASED, Stop.FLEET_BRAKE)
+_UNSWEPT = "expiries are still being swept, and may engage a brake that holds it"
+_BRAKES = (Stop.BRAKE, Stop.BRAKE_RELEASED, Stop.FLEET_BRAKE, Stop.UNSWEPT)
 """These hold only the orphans that `brakes.concerns`. The other stops hold every cleanup."""
 
 
@@ -79,6 +82,8 @@ def _stops_in(state: State, namespace: Namespace) -> list[Stop]:
         stops.append(Stop.BRAKE_RELEASED)
     if namespace.name in state.retimings.rows:
         stops.append(Stop.RETIMING)
+    if not stops and state.features.fair_sweep and brakes.may_engage(state, namespace):
+        stops.append(Stop.UNSWEPT)
     return stops
 
 
@@ -124,8 +129,8 @@ def _refusal(state: State, namespace: Namespace, stop: Stop) -> Refused:
             f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
         )
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=left_ms)
-    if stop is Stop.RETIMING:
-        return Refused(Reason.SWEEP_BEHIND, _RETIMING, retry_after_ms=0)
+    if stop in (Stop.RETIMING, Stop.UNSWEPT):
+        return Refused(Reason.SWEEP_BEHIND, _RETIMING if stop is Stop.RETIMING else _UNSWEPT, retry_after_ms=0)
     if stop is Stop.BRAKE_RELEASED:
         why = f"namespace {namespace.name!r} waits for holders that may still come back"
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=namespace.cleanups_not_before_ms - state.clock_ms)
@@ -262,6 +267,8 @@ def _describe(state: State, resource: Resource, stop: Stop) -> Obstacle:
             return Obstacle("fleet_brake", f"the brake of the whole fleet {how}", until(ends_ms))
         case Stop.RETIMING:
             return Obstacle("sweep", _RETIMING)
+        case Stop.UNSWEPT:
+            return Obstacle("sweep", _UNSWEPT)
         case _:
             assert_never(stop)
 

@@ -215,7 +215,7 @@ def in_turn(lists: Iterable[Iterator[K]]) -> Iterator[K]:
 
 def _claimable_namespaces(state: State) -> Iterator[str]:
     """The namespaces that have something ready that no pause and no brake holds."""
-    if sweep.behind(state):
+    if sweep.blocks_all(state):
         return iter(())
     return (name for name in state.ready.namespaces() if obstacles.open_queues(state, name))
 
@@ -609,7 +609,7 @@ class Queries:
             record,
             tuple(view_lease(state, state.leases[lease_id], clock_ms) for lease_id in held),
             tuple(view_ended_lease(each) for each in ended if each.token >= since),
-            tuple(obstacles.of(state, record, sweep_behind=sweep.behind(state)))
+            tuple(obstacles.of(state, record, sweep_behind=sweep.blocks_all(state)))
             if isinstance(record, Resource)
             else (),
             events,
@@ -762,7 +762,7 @@ class Queries:
         lazy, so read them before the state changes.
         """
         state = self._state
-        if not brakes.breaker_allows(state, handler) or sweep.behind(state):
+        if not brakes.breaker_allows(state, handler) or sweep.blocks_all(state):
             return {}
         found = {
             name: [each for each in obstacles.open_queues(state, name, host) if each.handler == handler]

@@ -549,7 +549,7 @@ def extend_embargo(state: State, resource: Resource, until_ms: int, token: int =
     if present is None or present.until_ms < until_ms:
         before_ms = present.until_ms if present is not None and token else 0
         state.embargoes.put(key, Embargo(*key, first, until_ms, tuple(more), token, before_ms))
-        state.timers.schedule(until_ms, TimerKind.EMBARGO, key)
+        state.timers.schedule(until_ms, TimerKind.EMBARGO, key, resource.namespace)
 
 
 def lift_embargo(state: State, resource: Resource, token: int) -> None:

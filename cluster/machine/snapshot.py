@@ -508,7 +508,7 @@ class Loader:
             if key in state.embargoes or any(state.embargoes.targets.owner(each) is not None for each in row.targets):
                 raise ValueError(f"two embargoes are on {row.target!r}")
             state.embargoes.put(key, row)
-            state.timers.schedule(row.until_ms, TimerKind.EMBARGO, key)
+            state.timers.schedule(row.until_ms, TimerKind.EMBARGO, key, row.namespace)
             if key not in state.resources:
                 state.embargoes.outlive(*key)
 
@@ -545,7 +545,7 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
     """Bulk indexing as in `State.add_lease`, with one lookup for each holder, session and deadline."""
     by_holder: dict[HolderKey, list[str]] = {}
     by_session: dict[str, list[str]] = {}
-    by_deadline: dict[int, list[TimerKey]] = {}
+    by_deadline: dict[tuple[str, int], list[TimerKey]] = {}
     by_namespace: dict[str, list[int]] = defaultdict(list)
     for lease in leases:
         by_namespace[lease.namespace].append(lease.token)
@@ -553,7 +553,7 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
         if lease.session_id:
             by_session.setdefault(lease.session_id, []).append(lease.id)
         else:
-            by_deadline.setdefault(lease.deadline_ms, []).append(lease.id)
+            by_deadline.setdefault((lease.namespace, lease.deadline_ms), []).append(lease.id)
     for key, ids in by_holder.items():
         if state.leases_by_holder.extend(key, ids):
             state.count_holder(*key, 1)
@@ -561,8 +561,8 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
         state.lease_tokens.extend(namespace, tokens)
     for session_id, ids in by_session.items():
         state.leases_by_session.extend(session_id, ids)
-    for deadline_ms, keys in by_deadline.items():
-        state.timers.schedule_all(deadline_ms + 1, TimerKind.LEASE, keys)
+    for (namespace, deadline_ms), keys in by_deadline.items():
+        state.timers.schedule_all(deadline_ms + 1, TimerKind.LEASE, keys, namespace)
 
 
 def _outlined(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
@@ -603,7 +603,7 @@ class Inspection:
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
         """`level` is the highest feature level whose content is read."""
         self._level = level
-        self._rest = _without_timers(State())
+        self._rest = State()
         """The state without its tables."""
         self._header: Header | None = None
         self._sum = 0
@@ -626,6 +626,7 @@ class Inspection:
         if self._header is None:
             self._header = header_in(chunk, self._level)
             load_header(self._rest, self._header)
+            _without_timers(self._rest)
         else:
             self._look_into(*open_chunk(chunk, self._level))
         self._seen += 1

@@ -191,6 +191,30 @@ class MarkTable(Table[ResourceKey, Marked]):
         return super().pop(key)
 
 
+class DrainingTable(Table[str, EndedSession]):
+    """Sessions that are over, whose leases are still to be ended, a bounded number a batch."""
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, EndedSession, _id)
+        self.ids: Multimap[str, str] = Multimap()
+        """By namespace, the oldest first."""
+
+    @override
+    def put(self, key: str, record: EndedSession) -> None:
+        self.ids.add(record.namespace, key)
+        super().put(key, record)
+
+    @override
+    def pop(self, key: str) -> EndedSession:
+        self.ids.discard(self.rows[key].namespace, key)
+        return super().pop(key)
+
+    def oldest(self, namespace: str) -> EndedSession | None:
+        """The first of a namespace; of all if it is empty."""
+        ids = self.ids.values(namespace) if namespace else iter(self.rows)
+        return self.rows.get(next(ids, ""))
+
+
 IDLE_RENEWERS_MAX = 10_000
 """Holders without a lease that a namespace remembers as renewing, plus one for each with a lease. At the limit, the
 older ones are forgotten until they renew again."""
@@ -268,8 +292,7 @@ class State:
         self.deletions = DeletionTable(digest, 82, Tombstone, lambda each: each.number)
         """The tombstones by number, also those whose name has been used again."""
         self.requests = RequestTable(digest, 9)
-        self.draining = Table(digest, 10, EndedSession, _id)
-        """Sessions that are over, whose leases are still to be ended, a bounded number a batch."""
+        self.draining = DrainingTable(digest, 10)
         self.digest_notes = Table(digest, 14, DigestNote, lambda each: each.index, salt=11)
         """The last few, by rising index."""
         self.chronicles = LargeHistoryTable(digest, 15, Chronicle, _resource_key, salt=12)
@@ -299,7 +322,9 @@ class State:
 
     def use_level(self, level: int) -> None:
         """Raise the level that is used. It never falls."""
-        self.features = features.at(max(level, self.level_used))
+        before, self.features = self.features, features.at(max(level, self.level_used))
+        if self.features.fair_sweep and not before.fair_sweep:
+            self._split_timers()
 
     def _make_indexes(self) -> None:
         self.timers = Timers(self.deadline_of)
@@ -410,7 +435,7 @@ class State:
         if lease.session_id:
             self.leases_by_session.add(lease.session_id, lease.id)
         else:
-            self.timers.schedule(lease.deadline_ms + 1, _LEASE, lease.id)
+            self.timers.schedule(lease.deadline_ms + 1, _LEASE, lease.id, namespace)
 
     def count_holder(self, namespace: str, holder: str, change: int) -> None:
         """Count a holder's first lease (+1), or the end of its last one (-1)."""
@@ -451,7 +476,7 @@ class State:
 
     def index_session(self, session: Session) -> None:
         self.session_tokens.add(session.namespace, session.token)
-        self.timers.schedule(session.deadline_ms + 1, TimerKind.SESSION, session.id)
+        self.timers.schedule(session.deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
     def drop_session(self, session: Session) -> None:
         self.sessions.pop(session.id)
@@ -513,7 +538,7 @@ class State:
 
     def schedule_hold(self, resource: Resource) -> None:
         if (until_ms := resource.next_hold_end_ms) is not None:
-            self.timers.schedule(until_ms, TimerKind.HOLD, resource.key)
+            self.timers.schedule(until_ms, TimerKind.HOLD, resource.key, resource.namespace)
 
     def drop_resource(self, resource: Resource) -> None:
         key = (resource.namespace, resource.name)
@@ -565,16 +590,25 @@ class State:
         key = (resource.namespace, resource.name)
         if resource.state is CLAIMED:
             assert resource.claim is not None, "a claimed resource has its claim"
-            self.timers.schedule(resource.claim.deadline_ms + 1, _CLAIM, key)
+            self.timers.schedule(resource.claim.deadline_ms + 1, _CLAIM, key, resource.namespace)
         elif resource.state in (ORPHANED, DUE) and self.will_be_cleaned(resource):
             if resource.state is DUE and resource.due_ms <= self.clock_ms:
                 self.make_ready(resource)
             else:
-                self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key)
+                self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key, resource.namespace)
         elif resource.revival is _AWAITED and resource.cleanup is not None:
             insort(self.awaiting_revival.setdefault(resource.cleanup.handler, []), resource.generation)
 
     # -- timers -----------------------------------------------------------------------------------------------
+
+    def _split_timers(self) -> None:
+        """Move each timer into a lane of its namespace."""
+        entries, self.timers = self.timers.entries(), Timers(self.deadline_of, fair=True)
+        for scheduled_ms, kind, key in entries:
+            if not isinstance(key, str):
+                self.timers.schedule(scheduled_ms, kind, key, key[0])
+            elif owner := (self.leases if kind is _LEASE else self.sessions).get(key):
+                self.timers.schedule(scheduled_ms, kind, key, owner.namespace)
 
     def deadline_of(self, kind: TimerKind, key: TimerKey) -> int | None:
         """The first stamp at which a timer's thing is due, None when nothing waits for it any more.

@@ -1,5 +1,8 @@
 """The sweep: expire and advance a bounded part of what is due, in the same order on every node.
 
+Each namespace has two lanes: the ends of its leases, and the timers of its resources. The lanes that have work share
+the budget equally, so nothing waits for the backlog of another lane (I4).
+
 The budget counts only changes of records, never the upkeep of timers. Timers are derived, and differ between a node
 that applied the whole log and one that loaded a snapshot.
 """
@@ -8,10 +11,11 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, TypeVar
 
+import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import brakes, cleanups, endings, keeps, leases, resources, sentences
-from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
+from garbagetruck.cluster.machine.indexes import Lane, TimerKey, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
     ORPHANED,
@@ -37,20 +41,13 @@ def sweep(state: State) -> None:
         resources.retime(state, next(state.retimings.values()))
     if keeps.has_work(state):
         keeps.sweep(state)
-    budget = _drain_sessions(state, state.bounds.expirations_per_batch_max, touched)
-    while (due := _next_change(state)) is not None and budget > 0:
-        state.timers.take()
-        budget -= 1
-        kind, key = due
-        if not isinstance(key, str):
-            fell_due |= _advance(state, kind, key)
-        elif kind is TimerKind.LEASE:
-            lease = state.leases.rows[key]
-            touched.add(lease.namespace)
-            leases.end(state, lease, EndReason.EXPIRED, endings.EXPIRED)
-        else:
-            leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
-            budget = _drain_sessions(state, budget, touched)
+    budget = state.bounds.expirations_per_batch_max
+    while (lanes := _lanes_in_turn(state)) and budget > 0:
+        share = max(1, budget // len(lanes))
+        for lane in lanes[:budget]:
+            left, ended_grace = _sweep_lane(state, lane, share, touched)
+            budget -= share - left
+            fell_due |= ended_grace
     for namespace in sorted(touched):
         brakes.judge(state, namespace)
     for namespace in list(state.brake_missing):
@@ -63,6 +60,34 @@ def sweep(state: State) -> None:
     state.timers.tidy(
         len(state.leases.rows) + len(state.sessions.rows) + len(state.resources) + len(state.embargoes.rows)
     )
+
+
+def _lanes_in_turn(state: State) -> list[Lane]:
+    """The lanes that have work. They may outnumber the budget, so the clock chooses which is first."""
+    lanes = {lane for lane in state.timers.lanes(state.clock_ms) if _next_change(state, lane) is not None}
+    lanes.update(state.timers.lane(namespace, "") for namespace in state.draining.ids)
+    return sorted(lanes, key=lambda lane: (xxhash.xxh3_64_intdigest(lane[0].encode(), state.clock_ms), lane))
+
+
+def _sweep_lane(state: State, lane: Lane, budget: int, touched: set[str]) -> tuple[int, bool]:
+    """Return what is left of the budget, and whether a grace has ended."""
+    (namespace, of_leases), fell_due = lane, False
+    if of_leases:
+        budget = _drain_sessions(state, namespace, budget, touched)
+    while budget > 0 and (due := _next_change(state, lane)) is not None:
+        state.timers.take(lane)
+        budget -= 1
+        kind, key = due
+        if not isinstance(key, str):
+            fell_due |= _advance(state, kind, key)
+        elif kind is TimerKind.LEASE:
+            lease = state.leases.rows[key]
+            touched.add(lease.namespace)
+            leases.end(state, lease, EndReason.EXPIRED, endings.EXPIRED)
+        else:
+            leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
+            budget = _drain_sessions(state, namespace, budget, touched)
+    return budget, fell_due
 
 
 def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
@@ -81,41 +106,42 @@ def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
 
 def behind(state: State) -> bool:
     """Whether something that is due still waits to be swept."""
-    return bool(state.draining.rows) or _next_change(state) is not None
+    return bool(_lanes_in_turn(state))
 
 
-def _next_change(state: State) -> tuple[TimerKind, TimerKey] | None:
-    """The next due timer that changes a record.
+def blocks_all(state: State) -> bool:
+    """Whether every claim waits for the sweep. With a fair sweep, `brakes.may_engage` says which do."""
+    return not state.features.fair_sweep and behind(state)
+
+
+def _next_change(state: State, lane: Lane) -> tuple[TimerKind, TimerKey] | None:
+    """The lane's next due timer that changes a record.
 
     The end of a retry's wait changes none, so the cleanup is made ready in passing. A node that loaded a snapshot did
     that while loading, so neither the budget nor `behind` may depend on it.
     """
-    while (due := state.timers.next_due(state.clock_ms)) is not None:
+    while (due := state.timers.next_due(lane, state.clock_ms)) is not None:
         kind, key = due
         if isinstance(key, str) or kind is not TimerKind.CLEANUP_DUE:
             return due
         resource = state.resources[key]
         if resource.state is ORPHANED:
             return due
-        state.timers.take()
+        state.timers.take(lane)
         state.make_ready(resource)
     return None
 
 
-def _drain_sessions(state: State, budget: int, touched: set[str]) -> int:
+def _drain_sessions(state: State, namespace: str, budget: int, touched: set[str]) -> int:
     """End leases of sessions that are over, oldest session first. Return what is left of the budget."""
-    while budget > 0:
-        first = state.draining.first()
-        if first is None:
-            break
-        session_id, ended = first
-        chosen = list(islice(state.leases_by_session.values(session_id), budget))
+    while budget > 0 and (ended := state.draining.oldest(namespace)) is not None:
+        chosen = list(islice(state.leases_by_session.values(ended.id), budget))
         if ended.reason is EndReason.EXPIRED:
             touched.add(ended.namespace)
         for lease_id in chosen:
             leases.end_with_session(state, state.leases[lease_id])
         budget -= len(chosen)
-        if not state.leases_by_session.count(session_id):
+        if not state.leases_by_session.count(ended.id):
             leases.retire_session(state, ended)
     return budget
 

@@ -92,7 +92,7 @@ def forget_a_lease_in_time(node: ServerNode, lease_id: str) -> None:
     state = state_of(node.core.machine)
     lease = state.leases[lease_id]
     wrong: Lease = replace(lease, deadline_ms=state.clock_ms)
-    state.timers.schedule(wrong.deadline_ms + 1, TimerKind.LEASE, wrong.id)
+    state.timers.schedule(wrong.deadline_ms + 1, TimerKind.LEASE, wrong.id, wrong.namespace)
     state.leases.prolong({lease_id: wrong})
 
 

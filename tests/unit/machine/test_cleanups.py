@@ -106,7 +106,9 @@ def test_running_claim_finishes_while_paused(log: MachineDriver) -> None:
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)
 
 
-def test_claims_wait_until_the_sweep_has_caught_up(log: MachineDriver) -> None:
+def test_level_8_claims_wait_until_the_sweep_has_caught_up() -> None:
+    log = MachineDriver().begin(level=8)
+    log.release(log.lease("r", cleanup=file("r")).id)
     log.bounds(Bounds(expirations_per_batch_max=1))
     for number in range(3):
         log.lease(f"x{number}", f"h{number}", ttl_ms=1_000)
@@ -152,7 +154,7 @@ def test_i5_report_needs_current_claim_token(log: MachineDriver) -> None:
 
 def test_report_on_overdue_unswept_claim_counts(log: MachineDriver) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
-    log.lease("x", ttl_ms=999)
+    log.release(log.lease("x", cleanup=file("x"), grace_ms=999).id)
     claim = log.claim("r", 1_000)
     log.at_ms += 1_001
     assert log.one(log.reporting(claim.token)) == CleanupReported(ResourceState.CLEANED, 0)

@@ -196,7 +196,7 @@ def test_unswept_session_lease_blocks_claim(
 ) -> None:
     log, _, _ = draining
     assert log.resource("r9").state is ResourceState.LIVE
-    assert log.machine.ready(10) == []
+    refused(log.one(log.claiming("r9")), Reason.CLEANUP_NOT_DUE)
     joined = accepted(log.one(log.acquiring("r9", "bob")), LeaseGranted).lease
     log.settle()
     assert log.resource("r9").leases == (joined.id,)

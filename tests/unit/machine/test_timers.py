@@ -5,7 +5,7 @@ import random
 import pytest
 
 from garbagetruck.cluster.machine import indexes
-from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind, Timers
+from garbagetruck.cluster.machine.indexes import ONE_LANE, TimerKey, TimerKind, Timers
 from garbagetruck.cluster.machine.model import CleanupSettings
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
@@ -22,12 +22,12 @@ class Truth:
         old = self.deadlines.get((kind, key))
         self.deadlines[kind, key] = deadline_ms
         if old is None or deadline_ms < old:
-            self.timers.schedule(deadline_ms, kind, key)
+            self.timers.schedule(deadline_ms, kind, key, "n")
 
     def taken(self, clock_ms: int) -> list[tuple[int, TimerKind, TimerKey]]:
         found = []
-        while (due := self.timers.next_due(clock_ms)) is not None:
-            self.timers.take()
+        while (due := self.timers.next_due(ONE_LANE, clock_ms)) is not None:
+            self.timers.take(ONE_LANE)
             found.append((self.deadlines.pop(due), *due))
         return found
 
@@ -116,7 +116,7 @@ def test_tidying_up_is_bounded_work(monkeypatch: pytest.MonkeyPatch) -> None:
 
     heap = Timers(deadline_of)
     for number in range(1_000):
-        heap.schedule(number, TimerKind.LEASE, f"k{number}")
+        heap.schedule(number, TimerKind.LEASE, f"k{number}", "n")
     heap.tidy(0)
     asked.clear()
     while len(heap):
