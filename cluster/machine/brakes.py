@@ -12,7 +12,7 @@ Invariants:
 """
 
 from collections.abc import Container, Iterator
-from itertools import islice, takewhile
+from itertools import islice, repeat, takewhile
 from typing import TypeVar
 
 import xxhash
@@ -138,10 +138,11 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     silent = _silent(state) if scope == FLEET else 0
     if not _too_many(settings, lost + silent, max(lost, with_leases)):
         return  # too few even for the smallest possible total, so skip the exact count
-    missing = [(name, holder) for name, some in recent.items() for holder in some]
-    known = lost + max(0, with_leases - sum(each in state.leases_by_holder for each in missing))
+    counted_twice = sum(state.leases_by_holder.present(zip(repeat(name), some)) for name, some in recent.items())
+    known = lost + max(0, with_leases - counted_twice)
     if not _too_many(settings, lost + silent, known):
         return
+    missing = [(name, holder) for name, some in recent.items() for holder in some]
     if state.features.holders_by_host and len(set(map(_source_of, missing))) + silent < settings.holders_min:
         return
     if scope == FLEET:

@@ -72,6 +72,10 @@ class Multimap(Generic[K, V]):
             return 0
         return len(old) if isinstance(old, dict) else 1
 
+    def present(self, keys: Iterable[K]) -> int:
+        """How many of these keys have a value. Far quicker than asking for each."""
+        return sum(map(self._rows.__contains__, keys))
+
     def values(self, key: K) -> Iterator[V]:
         old = self._rows.get(key)
         if old is None:
