@@ -63,6 +63,8 @@ class Applied(msgspec.Struct, frozen=True):
     outcomes: tuple[Outcome, ...]
     refused: Refused | None = None
     endings: tuple[Ending, ...] = ()
+    sweep_behind: bool = False
+    """The sweep used up its budget, so the next batch will take long to apply, however small it is."""
 
 
 SKIPPED_MAX = 64
@@ -135,12 +137,12 @@ class Machine(Queries):
         state.clock_ms = max(state.clock_ms, batch.at_ms)
         note_time_of_day(state, batch.unix_ms, moved=moved)  # first, because it dates everything in this batch
         requests.evict(state)
-        sweep.sweep(state)
+        behind = sweep.sweep(state)
         # A batch of a format that was used before has nothing in it that a member could not read.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         endings, state.endings = tuple(state.endings), []
-        return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings)
+        return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings, sweep_behind=behind)
 
     @override
     def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:

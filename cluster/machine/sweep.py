@@ -33,8 +33,8 @@ from garbagetruck.cluster.machine.tables import ROW_BYTES, HistoryTable, Table
 R = TypeVar("R", bound=Record)
 
 
-def sweep(state: State) -> None:
-    """End and advance what the clock has reached, at most `expirations_per_batch_max` records of it."""
+def sweep(state: State) -> bool:
+    """End and advance what the clock has reached, up to `expirations_per_batch_max`. Return whether some is left."""
     touched: set[str] = set()
     fell_due = False
     if state.retimings.rows:
@@ -60,6 +60,7 @@ def sweep(state: State) -> None:
     state.timers.tidy(
         len(state.leases.rows) + len(state.sessions.rows) + len(state.resources) + len(state.embargoes.rows)
     )
+    return bool(lanes)
 
 
 def _lanes_in_turn(state: State) -> list[Lane]:

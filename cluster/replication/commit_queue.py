@@ -170,6 +170,7 @@ class CommitQueue:
         self._tick_wanted = False
         self._stamped_ms = 0
         self._full_sequence = 0
+        self._sweep_behind = False
         self._overlaps = 0
         self._small_batches = SMALL_BATCHES_MAX
         self._gathering: asyncio.TimerHandle | None = None
@@ -273,11 +274,13 @@ class CommitQueue:
 
     def on_applied(self, applied: Applied, epoch: int) -> None:
         """Answer the callers if the applied batch is this process's. `epoch` is the machine's after the batch."""
+        self._sweep_behind = applied.sweep_behind
         if applied.proposer == self._proposer.id:
             batch = self._in_flight.pop(applied.sequence, None) or self._outcome_unknown.pop(applied.sequence, None)
             if batch is not None:
                 self._answer(batch, applied)
-                if applied.sequence == self._full_sequence and any(part.lane is None for part in batch.parts):
+                is_full = applied.sequence == self._full_sequence
+                if is_full and (applied.sweep_behind or any(part.lane is None for part in batch.parts)):
                     self._is_resting = True  # more heartbeats may be waiting in gRPC, where no lane helps them
                     self._after_rest(self._end_rest)
         if self._outcome_unknown:
@@ -368,7 +371,7 @@ class CommitQueue:
             return
         self._stamped_ms = at_ms
         self._in_flight[sequence] = batch
-        if sum(part.items for part in parts) > SLICE_ITEMS // 2:
+        if self._sweep_behind or sum(part.items for part in parts) > SLICE_ITEMS // 2:
             self._full_sequence = sequence
         self._stop_gathering()
         self._gather_after(parts)

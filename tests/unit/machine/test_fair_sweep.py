@@ -94,6 +94,13 @@ def test_i4_released_resource_passes_its_own_namespaces_expiry():
     goes_on(log)
 
 
+def test_batch_tells_whether_its_sweep_left_work():
+    log = cluster()
+    fill(log)
+    log.at_ms += TTL_MS + 1
+    assert [log.write().sweep_behind for _ in range(MASS // BUDGET)] == [True] * (MASS // BUDGET - 1) + [False]
+
+
 def test_embargo_ends_during_a_mass_expiry():
     log = cluster()
     log.release(log.lease(cleanup=file("r")).id)

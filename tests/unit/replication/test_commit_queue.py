@@ -8,6 +8,7 @@ from garbagetruck.cluster.config.settings import QueueSection
 from garbagetruck.cluster.errors import FeatureNotEnabled, NotLeader, NotSealed, OutcomeUnknown, Overloaded, StorageLow
 from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDigest, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesRenewed
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX
@@ -261,6 +262,24 @@ async def test_i7_probe_is_refused_when_queue_is_full() -> None:
     await turns()
     rig.log.commit()
     await asyncio.gather(*first, *filling)
+    await rig.stop()
+
+
+async def test_batches_go_one_at_a_time_while_the_sweep_is_behind():
+    rig = await held_rig()
+    in_flight = []
+    for behind in (True, False):
+        rig.queue.on_applied(Applied("other", 1, 1, (), sweep_behind=behind), 1)
+        tasks = []
+        for number in range(2):
+            tasks.append(submit(rig, 2 * behind + number))
+            await turns()
+        in_flight.append(rig.queue.batches_in_flight)
+        for _ in tasks:
+            rig.log.commit()
+            await turns()
+        await asyncio.gather(*tasks)
+    assert in_flight == [1, 2]
     await rig.stop()
 
 
