@@ -513,19 +513,17 @@ class Agenda:
     def __len__(self) -> int:
         return self._count
 
-    def push(self, lane: Lane, deadline_ms: int, kind: TimerKind, key: TimerKey) -> bool:
-        """Return whether the lane's earliest deadline may have changed."""
-        moment, moments, keys_at = deadline_ms << KIND_BITS | kind, self._moments[lane], self._keys[lane]
+    def push(self, lane: Lane, deadline_ms: int, kind: TimerKind, key: TimerKey) -> None:
+        moment, keys_at = deadline_ms << KIND_BITS | kind, self._keys[lane]
         keys = keys_at.get(moment)
         if keys is None:
             keys_at[moment] = key
-            heapq.heappush(moments, moment)
+            heapq.heappush(self._moments[lane], moment)
         elif isinstance(keys, list):
             heapq.heappush(keys, key)  # of one kind: all strings, or all pairs
         else:
             keys_at[moment] = [keys, key] if keys < key else [key, keys]  # type: ignore[operator]
         self._count += 1
-        return moments[0] == moment
 
     def push_all(self, lane: Lane, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey]) -> None:
         """Bulk `push` for one moment."""
@@ -544,10 +542,6 @@ class Agenda:
             heapq.heapify(listed)
         self._keys[lane][moment] = listed
         self._count += len(others)
-
-    def first_deadlines(self) -> list[tuple[int, Lane]]:
-        """The earliest deadline of each lane."""
-        return [(moments[0] >> KIND_BITS, lane) for lane, moments in self._moments.items()]
 
     def first(self, lane: Lane) -> Timer | None:
         """The lane's earliest entry."""
@@ -603,7 +597,18 @@ Deadline = Callable[[TimerKind, TimerKey], int | None]
 class Timers:
     """The entries are only hints: `deadline_of` gives the true deadline. `fair`: each namespace has its own lanes."""
 
-    __slots__ = ("_added", "_agenda", "_deadline_of", "_fair", "_fronts", "_moved", "_old", "_tidying")
+    __slots__ = (
+        "_added",
+        "_agenda",
+        "_changed",
+        "_deadline_of",
+        "_fair",
+        "_front",
+        "_fronts",
+        "_moved",
+        "_old",
+        "_tidying",
+    )
 
     def __init__(self, deadline_of: Deadline, *, fair: bool = False) -> None:
         self._deadline_of = deadline_of
@@ -615,23 +620,27 @@ class Timers:
         """Keys that this tidying has moved already, so that their duplicates can be dropped."""
         self._tidying = False
         self._added = 0
-        self._fronts: list[tuple[int, Lane]] | None = None
-        """Caches `_first_deadlines`, so that idle namespaces cost a batch nothing."""
+        self._front: dict[Lane, int] = {}
+        """Each lane's first deadline."""
+        self._fronts: list[tuple[int, Lane]] = []
+        """The same, rising, so that idle namespaces cost nothing."""
+        self._changed: set[Lane] = set()
+        """The lanes for which those two may be out of date."""
 
     def __len__(self) -> int:
         return len(self._agenda) + len(self._old)
 
     def schedule(self, deadline_ms: int, kind: TimerKind, key: TimerKey, namespace: str) -> None:
         """Needed when a thing is new, or its deadline moved earlier."""
-        if self._agenda.push(self.lane(namespace, key), deadline_ms, kind, key):
-            self._fronts = None
+        self._agenda.push(lane := self.lane(namespace, key), deadline_ms, kind, key)
+        self._changed.add(lane)
         self._added += 1
 
     def schedule_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey], namespace: str) -> None:
         """Bulk `schedule` for one deadline."""
-        self._agenda.push_all(self.lane(namespace, keys[0]), deadline_ms, kind, keys)
+        self._agenda.push_all(lane := self.lane(namespace, keys[0]), deadline_ms, kind, keys)
+        self._changed.add(lane)
         self._added += len(keys)
-        self._fronts = None
 
     def lane(self, namespace: str, key: TimerKey) -> Lane:
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
@@ -659,7 +668,7 @@ class Timers:
     def take(self, lane: Lane) -> None:
         """Remove the entry that `next_due` returned."""
         self._first(lane).pop(lane)
-        self._fronts = None
+        self._changed.add(lane)
 
     def earliest_ms(self) -> int | None:
         """No later than the first stamp at which something is due; None when nothing waits."""
@@ -675,11 +684,11 @@ class Timers:
             self._old, self._agenda, self._tidying = self._agenda, Agenda(), True
         for _ in range(min(step, len(self._old))):
             lane, (scheduled_ms, kind, key) = self._old.pop_any()
+            self._changed.add(lane)
             deadline_ms = self._deadline_of(kind, key)
             if deadline_ms is not None and deadline_ms >= scheduled_ms and key not in self._moved[kind]:
                 self._moved[kind].add(key)
                 self._agenda.push(lane, deadline_ms, kind, key)
-        self._fronts = None
         if not self._old:
             self._tidying, self._moved = False, {}
 
@@ -688,8 +697,13 @@ class Timers:
         return self._agenda.entries() + self._old.entries()
 
     def _first_deadlines(self) -> list[tuple[int, Lane]]:
-        if self._fronts is None:
-            self._fronts = sorted(self._agenda.first_deadlines() + self._old.first_deadlines())
+        while self._changed:
+            lane = self._changed.pop()
+            if lane in self._front:
+                del self._fronts[bisect_left(self._fronts, (self._front.pop(lane), lane))]
+            if (first := self._first(lane).first(lane)) is not None:
+                self._front[lane] = first[0]
+                insort(self._fronts, (first[0], lane))
         return self._fronts
 
     def _first(self, lane: Lane) -> Agenda:

@@ -123,3 +123,15 @@ def test_tidying_up_is_bounded_work(monkeypatch: pytest.MonkeyPatch) -> None:
         heap.tidy(0)
         assert len(asked) <= 2_000 + 5
         asked.clear()
+
+
+def test_idle_namespaces_cost_a_claim_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each claim sets a timer, and the next one asks which lanes are due."""
+    timers, looks, first = Timers(lambda *_: None, fair=True), [], indexes.Agenda.first
+    for number in range(1_000):
+        timers.schedule(1_000 + number, TimerKind.LEASE, "lease", f"idle-{number}")
+    assert timers.lanes(1_000) == {("idle-0", True)}
+    monkeypatch.setattr(indexes.Agenda, "first", lambda agenda, lane: looks.append(lane) or first(agenda, lane))
+    timers.schedule(500, TimerKind.CLAIM, ("busy", "a"), "busy")
+    assert (timers.lanes(999), timers.earliest_ms()) == ({("busy", False)}, 500)
+    assert looks == [("busy", False)]
