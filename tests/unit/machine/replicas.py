@@ -42,6 +42,8 @@ class Replicas:
     """The time of day in the next batches. It must end nothing (I7)."""
     ended: Counter[int] = field(default_factory=Counter)
     """How many endings each generation has had."""
+    asked_again: set[int] = field(default_factory=set)
+    """The generations that a restore sends back to their first cleanup, which may then end a second time."""
 
     def write(self, epoch: int, at_ms: int, *operations: Operation) -> Applied:
         self.sequence += 1
@@ -65,7 +67,12 @@ class Replicas:
         for machine in (self.leader, self.twin, self.without_refusals, *self.late):
             begin_incarnation(integrity.state_of(machine), Succession(incarnation, (FOUNDER,), source="a test"))
             assert machine.digest() == self.leader.digest(), "I3: one state, restored in two ways"
+        self._note_asked_again()
         integrity.check(self.leader)
+
+    def _note_asked_again(self) -> None:
+        resources = integrity.state_of(self.leader).resources.values()
+        self.asked_again.update(each.generation for each in resources if each.restored and self.ended[each.generation])
 
     def add_late_machine(self) -> None:
         self.late.append(integrity.restored(self.leader))
@@ -98,11 +105,13 @@ class Replicas:
         self.promises.check_owed(owed, self._owed())
 
     def _check_endings(self, applied: Applied, owed: dict[Key, int]) -> None:
+        self._note_asked_again()
         for each in applied.endings:
-            assert each.step == self.ended[each.generation], "each cleanup ends once, in order"
+            is_next = each.step == self.ended[each.generation]
+            assert is_next or each.generation in self.asked_again, "each cleanup ends once, in order"
             self.ended[each.generation] += 1
         steps = {each.generation: each.step for each in integrity.state_of(self.leader).resources.values()}
-        assert all(self.ended[generation] == step for generation, step in steps.items())
+        assert all(self.ended[each] == step for each, step in steps.items() if each not in self.asked_again)
         assert all(self.ended[each] for each in owed.values() if each not in steps), "a resource left without an ending"
 
     def _owed(self) -> dict[Key, int]:
