@@ -713,6 +713,8 @@ _decode = msgspec.msgpack.Decoder(Resource).decode
 ORPHANS_DECODED_MAX = 4_096
 ORPHAN_ROW_BYTES_MAX = 2_048
 """So many orphans stay decoded, if their rows are no larger than this. At that number, all are written and dropped."""
+UNWRITTEN_MAX = 512
+"""Writing them holds the loop for a few milliseconds."""
 
 
 class ResourceTable(BaseTable):
@@ -823,6 +825,8 @@ class ResourceTable(BaseTable):
         if len(self._orphans) >= ORPHANS_DECODED_MAX:
             self.catch_up()
             self._orphans.clear()
+        elif len(self._unwritten) >= UNWRITTEN_MAX:
+            self.catch_up()
         if self.get(key) is None:
             self._add(key, resource)
         elif not resource.leases and self._view is None and len(row := self._latest[2]) <= ORPHAN_ROW_BYTES_MAX:

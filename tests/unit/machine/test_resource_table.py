@@ -134,6 +134,7 @@ def test_a_view_does_not_see_a_later_claim() -> None:
 def test_decoded_orphans_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whenever they are written or dropped, rows and digest equal those of a table that was just filled."""
     monkeypatch.setattr(tables, "ORPHANS_DECODED_MAX", 5)
+    monkeypatch.setattr(tables, "UNWRITTEN_MAX", 3)
     rng, digest, present = random.Random(seed), DigestSum(), {}
     table, most = ResourceTable(digest, 5), 0
     for number in range(1, 2_000):
