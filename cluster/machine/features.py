@@ -198,6 +198,8 @@ class Features:
     """A resource records why it is cleaned, and which of its leases was said to be renewed."""
     sizes = Since(9)
     """Claims and reports may carry bytes, and the state adds them up."""
+    holder_maps = Since(9)
+    """The digest encodes the brakes' holders as maps. To copy 100,000 of them into lists takes a tenth of a second."""
     fair_sweep = Since(9)
     """Namespaces take turns in the sweep, and a claim waits for it only if a brake may come to hold the orphan."""
 

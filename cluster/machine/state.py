@@ -643,6 +643,7 @@ def digest_of(state: State) -> int:
 
     Fields of higher feature levels are omitted while unset, so nodes of lower levels compute the same digest.
     """
+    as_maps = state.features.holder_maps
     rest = (
         state.digest.value,
         state.cluster_id,
@@ -655,16 +656,16 @@ def digest_of(state: State) -> int:
         state.cleanups_paused,
         state.cleanups_pause_reason,
         state.bounds,
-        [(name, list(recent.items())) for name, recent in state.expired_holders.items() if recent],
-        [(name, list(missing)) for name, missing in state.brake_missing.items()],
+        [(name, some if as_maps else list(some.items())) for name, some in state.expired_holders.items() if some],
+        [(name, missing if as_maps else list(missing)) for name, missing in state.brake_missing.items()],
         *((state.level_used, state.skipped) if state.level_used > features.LEVEL_OLDEST else ()),
         *(() if state.quarantine is None else (state.quarantine,)),
         *((state.incarnation_id,) if state.incarnation_id else ()),
         *((state.stories_ms_max,) if state.stories_ms_max else ()),
         *((state.history_mib_max,) if state.history_mib_max != HISTORY_MIB_DEFAULT else ()),
         *((state.time_notes,) if state.time_notes else ()),
-        *([(name, list(known)) for name, known in state.renewers.items() if known]),
-        *(() if state.fleet is None else (state.fleet, list(state.fleet_missing))),
+        *([(name, known if as_maps else list(known)) for name, known in state.renewers.items() if known]),
+        *(() if state.fleet is None else (state.fleet, state.fleet_missing if as_maps else list(state.fleet_missing))),
         *(() if state.keeping is None else (state.keeping,)),
     )
     return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(rest))
