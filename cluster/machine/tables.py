@@ -23,6 +23,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.machine.indexes import HashedNumbers, SortedSets
 from garbagetruck.cluster.machine.model import (
+    ORPHANED,
     Chronicle,
     Event,
     Labels,
@@ -395,7 +396,7 @@ class Table(BaseTable, Generic[K, R]):
         return self._numbers.setdefault(key, self._order.last() + 1)
 
     def _hash(self, record: R) -> int:
-        return _hash_bytes(_encode(record.written()), self._salt)
+        return _hash_bytes(_encode(record.written() if record.FIELDS_ALWAYS else record), self._salt)
 
 
 class TallyTable(Table[K, R]):
@@ -720,8 +721,8 @@ UNWRITTEN_MAX = 512
 class ResourceTable(BaseTable):
     """Resources by (namespace, name). Returned records are immutable, and the caller may keep them.
 
-    Most orphans change several times, and are gone a few seconds later. So the latest ones stay decoded, and their rows
-    are written only when rows or the digest are read.
+    Most orphans change several times, and are gone a few seconds later. So the latest ones stay decoded. Once they are
+    due, their rows are written only when rows or the digest are read.
     """
 
     VIEW_IS_WRITTEN = True
@@ -822,21 +823,24 @@ class ResourceTable(BaseTable):
         return (((each.namespace, each.name), each) for _, each in self.after(0))
 
     def put(self, key: ResourceKey, resource: Resource) -> None:
-        if len(self._orphans) >= ORPHANS_DECODED_MAX:
-            self.catch_up()
-            self._orphans.clear()
-        elif len(self._unwritten) >= UNWRITTEN_MAX:
-            self.catch_up()
         if self.get(key) is None:
             self._add(key, resource)
-        elif not resource.leases and self._view is None and len(row := self._latest[2]) <= ORPHAN_ROW_BYTES_MAX:
-            self._latest = self._orphans[key] = (key, resource, row)
-            self._unwritten.add(key)
-            self._digest.lagging.add(self)
-        else:
+        elif resource.leases or self._view is not None or len(self._latest[2]) > ORPHAN_ROW_BYTES_MAX:
             if self._orphans.pop(key, None):
                 self._unwritten.discard(key)
             self._write(key, resource, self._latest[2])
+        else:
+            if resource.state is ORPHANED:  # the digest will be read during its grace
+                self._write(key, resource, self._latest[2])
+            else:
+                self._latest = (key, resource, self._latest[2])
+                self._unwritten.add(key)
+                self._digest.lagging.add(self)
+            self._orphans[key] = self._latest
+            if len(self._orphans) >= ORPHANS_DECODED_MAX or len(self._unwritten) >= UNWRITTEN_MAX:
+                self.catch_up()
+            if len(self._orphans) >= ORPHANS_DECODED_MAX:
+                self._orphans.clear()
 
     def _add(self, key: ResourceKey, resource: Resource) -> None:
         (namespace, name), row = key, _encode(resource.written())

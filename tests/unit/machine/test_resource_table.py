@@ -146,8 +146,9 @@ def test_decoded_orphans_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch)
             assert table.pop(key) == present.pop(key)
             continue
         else:
+            state = rng.choice([ResourceState.ORPHANED, ResourceState.DUE])
             leases, error = rng.choice([(), (), (), RESOURCE.leases]), rng.choice(["", "", "", "long" * 600])
-            present[key] = replace(present[key], revision=number, leases=leases, last_error=error)
+            present[key] = replace(present[key], revision=number, state=state, leases=leases, last_error=error)
         table.put(key, present[key])
         most = max(most, len(table._orphans))
         if rng.random() < 0.05:
@@ -156,7 +157,7 @@ def test_decoded_orphans_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch)
                 fresh.put(each.key, each)
             assert (digest.value, table.size_bytes) == (expected.value, fresh.size_bytes)
             assert dict(table.items()) == present
-    assert most == 5
+    assert most == 4
 
 
 @pytest.mark.parametrize("why", [None, Why(Cause.EXPIRED)])
