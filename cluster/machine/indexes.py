@@ -78,12 +78,7 @@ class Multimap(Generic[K, V]):
 
     def values(self, key: K) -> Iterator[V]:
         old = self._rows.get(key)
-        if old is None:
-            return
-        if isinstance(old, dict):
-            yield from old
-        else:
-            yield old
+        return iter(() if old is None else old if isinstance(old, dict) else (old,))
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -96,6 +91,7 @@ class Multimap(Generic[K, V]):
 
 
 SORTED_BLOCK_MAX = 1_024
+UNSORTED_MAX = 8_192
 
 
 def _block(values: list[Any]) -> MutableSequence[Any]:
@@ -104,34 +100,46 @@ def _block(values: list[Any]) -> MutableSequence[Any]:
 
 
 class SortedSets(Generic[K, S]):
-    """A sorted set for each key, at 8 bytes a value. Values are stored in blocks, so a change moves only a few."""
+    """A sorted set for each key, at 8 bytes a value. Values are stored in blocks, so a change moves only a few.
 
-    __slots__ = ("_sets", "counts")
+    Many values are removed within seconds. So they are sorted in only when a set is read, or `UNSORTED_MAX` wait.
+    """
+
+    __slots__ = ("_sets", "_unsorted", "counts")
 
     def __init__(self) -> None:
         self._sets: dict[K, tuple[list[S], list[MutableSequence[S]]]] = {}
         """The lower bound of each block but the first, and the blocks. No block is empty."""
+        self._unsorted: dict[tuple[K, S], bool] = {}
         self.counts: dict[K, int] = {}
         """The size of each set that is not empty."""
 
     def add(self, key: K, value: S) -> None:
         """Add a value, which must be new."""
-        if (found := self._sets.get(key)) is None:
-            self._sets[key], self.counts[key] = ([], [_block([value])]), 1
-            return
-        self.counts[key] += 1
-        bounds, blocks = found
-        if value > blocks[-1][-1]:
-            blocks[place := len(bounds)].append(value)
-        else:
-            insort(blocks[place := bisect_right(bounds, value)], value)
-        if len(block := blocks[place]) > SORTED_BLOCK_MAX:
-            half = len(block) // 2
-            blocks[place : place + 1] = block[:half], block[half:]
-            bounds.insert(place, block[half])
+        self.counts[key] = self.counts.get(key, 0) + 1
+        self._unsorted[key, value] = True
+        if len(self._unsorted) >= UNSORTED_MAX:
+            self._sort_in()
+
+    def _sort_in(self) -> None:
+        for key, value in self._unsorted:
+            if (found := self._sets.get(key)) is None:
+                self._sets[key] = ([], [_block([value])])
+                continue
+            bounds, blocks = found
+            if value > blocks[-1][-1]:
+                blocks[place := len(bounds)].append(value)
+            else:
+                insort(blocks[place := bisect_right(bounds, value)], value)
+            if len(block := blocks[place]) > SORTED_BLOCK_MAX:
+                half = len(block) // 2
+                blocks[place : place + 1] = block[:half], block[half:]
+                bounds.insert(place, block[half])
+        self._unsorted.clear()
 
     def extend(self, key: K, values: list[S]) -> None:
         """Bulk `add` of rising values that are above all present ones."""
+        self._sort_in()
         for start in range(0, len(values), SORTED_BLOCK_MAX):
             bounds, blocks = self._sets.setdefault(key, ([], []))
             if blocks:
@@ -141,20 +149,27 @@ class SortedSets(Generic[K, S]):
 
     def remove(self, key: K, value: S) -> None:
         """Remove a value, which must be present."""
+        if left := self.counts[key] - 1:
+            self.counts[key] = left
+        else:
+            del self.counts[key]
+        if self._unsorted.pop((key, value), False):
+            return
         bounds, blocks = self._sets[key]
         block = blocks[place := bisect_right(bounds, value)]
         removed = block.pop(bisect_left(block, value))
         assert removed == value, "unknown value"
-        self.counts[key] -= 1
         if block:
             return
         if bounds:
             del blocks[place], bounds[max(0, place - 1)]
         else:
-            del self._sets[key], self.counts[key]
+            del self._sets[key]
 
     def shared(self, key: K, value: S) -> S:
         """The stored object that equals `value`, or else `value`."""
+        if self._unsorted:
+            self._sort_in()
         if (found := self._sets.get(key)) is None:
             return value
         block = found[1][bisect_right(found[0], value)]
@@ -163,6 +178,7 @@ class SortedSets(Generic[K, S]):
 
     def after(self, key: K, value: S) -> Iterator[S]:
         """The values above `value`, rising. Read before anything changes."""
+        self._sort_in()
         bounds, blocks = self._sets.get(key, ([], []))
         for block in islice(blocks, bisect_right(bounds, value), None):
             yield from block[bisect_right(block, value) :]
