@@ -830,13 +830,13 @@ class ResourceTable(BaseTable):
                 self._unwritten.discard(key)
             self._write(key, resource, self._latest[2])
         else:
+            row = self._latest[2]
             if resource.state is ORPHANED:  # the digest will be read during its grace
-                self._write(key, resource, self._latest[2])
+                row = self._write(key, resource, row)
             else:
-                self._latest = (key, resource, self._latest[2])
                 self._unwritten.add(key)
                 self._digest.lagging.add(self)
-            self._orphans[key] = self._latest
+            self._latest = self._orphans[key] = (key, resource, row)
             if len(self._orphans) >= ORPHANS_DECODED_MAX or len(self._unwritten) >= UNWRITTEN_MAX:
                 self.catch_up()
             if len(self._orphans) >= ORPHANS_DECODED_MAX:
