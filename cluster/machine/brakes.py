@@ -136,10 +136,10 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in recent)
     silent = _silent(state) if scope == FLEET else 0
-    if not _too_many(settings, lost + silent, max(lost, with_leases)):
+    twice_max = sum(_lost_with_leases_max(state, name) for name in recent)
+    if not _too_many(settings, lost + silent, lost + max(0, with_leases - twice_max)):
         return  # too few even for the smallest possible total, so skip the exact count
-    counted_twice = sum(state.leases_by_holder.present(zip(repeat(name), some)) for name, some in recent.items())
-    known = lost + max(0, with_leases - counted_twice)
+    known = lost + max(0, with_leases - sum(_count_lost_with_leases(state, name) for name in recent))
     if not _too_many(settings, lost + silent, known):
         return
     missing = [(name, holder) for name, some in recent.items() for holder in some]
@@ -154,6 +154,20 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
         state.brake_missing.setdefault(scope, dict.fromkeys(recent[scope]))
     _store(state, scope, reason, known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED if scope == FLEET else EventType.BRAKE_ENGAGED, scope, detail=reason)
+
+
+def _count_lost_with_leases(state: State, name: str) -> int:
+    """The holders that have lost a lease and have another. With 100,000 this takes as long as a whole batch."""
+    count = state.leases_by_holder.present(zip(repeat(name), state.expired_holders.get(name, ())))
+    state.lost_with_leases[name] = (count, state.event_index)
+    return count
+
+
+def _lost_with_leases_max(state: State, name: str) -> int:
+    """A bound on that count. It rises only by an expiry or an acquire, and each of those has an event."""
+    lost = len(state.expired_holders.get(name, ()))
+    count, event_index = state.lost_with_leases.get(name, (lost, 0))
+    return min(lost, count + state.event_index - event_index)
 
 
 def _source_of(key: HolderKey) -> HolderKey:
@@ -202,6 +216,7 @@ def forget_namespace(state: State, name: str) -> None:
     """Drop what the brakes know about a namespace that is removed."""
     for known in (state.expired_holders, state.brake_missing, state.renewers, state.renewers_with_leases):
         known.pop(name, None)
+    state.lost_with_leases.pop(name, None)
     state.fleet_missing = {key: None for key in state.fleet_missing if key[0] != name}
 
 

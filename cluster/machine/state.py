@@ -335,6 +335,8 @@ class State:
         """Namespace -> the holders that have leases."""
         self.renewers_with_leases: dict[str, int] = defaultdict(int)
         """Namespace -> how many of them are known to renew."""
+        self.lost_with_leases: dict[str, tuple[int, int]] = {}
+        """Namespace -> a count of the brakes, and the event index at that time. It only spares them counting again."""
         self.lease_tokens: SortedSets[str, int] = SortedSets()
         """By namespace, as is `session_tokens`."""
         self.session_tokens: SortedSets[str, int] = SortedSets()

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import indexes, keep_table, snapshot, sweep
+from garbagetruck.cluster.machine import brakes, indexes, keep_table, snapshot, sweep
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
@@ -122,6 +122,8 @@ def check_lease_indexes(state: State) -> None:
     assert {key: list(state.leases_by_session.values(key)) for key in sessions} == sessions
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
+    for name, lost in state.expired_holders.items():
+        assert sum((name, each) in state.leases_by_holder for each in lost) <= brakes._lost_with_leases_max(state, name)
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}
     assert {key for key in state.lockouts if "\n\n" not in key} <= marked, "a mark outlives what it is about"
     known = Counter(key[0] for key in holders if key[1] in state.renewers.get(key[0], ()))

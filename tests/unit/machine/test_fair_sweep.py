@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.cluster.machine import brakes
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, EventType, ReportResult, ResourceState
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, Refused
 from tests.support import integrity
@@ -226,3 +227,16 @@ def test_i1_nothing_is_claimed_that_a_brake_holds_after_the_sweep(seed):
         assert early <= {each.key for each in log.machine.ready(1_000)}
         claimed += not isinstance(log.one(log.claiming()), Refused) and bool(early)
     assert claimed == 12
+
+
+def test_brake_does_not_count_all_holders_in_every_batch(monkeypatch):
+    log, counts, count = cluster(), [], brakes._count_lost_with_leases
+    monkeypatch.setattr(brakes, "_count_lost_with_leases", lambda *given: counts.append(given) or count(*given))
+    log.namespace = "mass"
+    for number in range(1_200):
+        log.lease(f"m{number}", f"h{number}", TTL_MS, renewed=True)
+    log.outlast(TTL_MS)
+    while not integrity.state_of(log.machine).namespaces["mass"].brake_engaged:
+        log.write()
+    assert len(integrity.state_of(log.machine).expired_holders["mass"]) == 600 + BUDGET
+    assert 0 < len(counts) < 600 / 3 / BUDGET  # without the bound, twice in each batch from a third on
