@@ -59,10 +59,10 @@ def test_claimed_generation_is_not_adopted(log: MachineDriver) -> None:
 @pytest.mark.parametrize("state", ["claimed", "waits for another attempt", "due"])
 def test_refusal_during_cleanup_has_retry_delay(log: MachineDriver, state: str) -> None:
     log.bounds(Bounds(expirations_per_batch_max=1))
-    log.lease("first to go", ttl_ms=1_000)
-    log.release(log.lease("r", cleanup=file("a")).id)
-    claim = log.claim("r", duration_ms=1_000)
-    log.at_ms += 1_001  # of what is over by now, one is swept, and it is not the claim
+    for name in ("first to go", "r"):
+        log.release(log.lease(name, cleanup=file(name)).id)
+        claim = log.claim(name, duration_ms=1_000)
+    log.at_ms += 1_001  # both claims are over, and only the first is swept
     if state == "waits for another attempt":
         log.one(log.reporting(claim.token, ReportResult.FAILED))
     if state == "due":
