@@ -348,11 +348,10 @@ class Table(BaseTable, Generic[K, R]):
 
     def pop(self, key: K) -> R:
         record = self.rows.pop(key)
-        number = self._number(key, record)
+        number = self._numbers.pop(key, 0) or self._number(key, record)
         if self._view is not None:
             self._view.keep_gone(number, record)
         self._order.remove(number)
-        self._numbers.pop(key, None)
         self._digest.total -= self._hash(record)
         return record
 
@@ -711,8 +710,8 @@ _DOUBLED_SLASHES = re.compile(r"(?<!:)//+")
 _DOT_SEGMENTS = re.compile(r"(?<![^/])\./")
 _decode = msgspec.msgpack.Decoder(Resource).decode
 
-ORPHANS_DECODED_MAX = 4_096
-ORPHAN_ROW_BYTES_MAX = 2_048
+ORPHANS_DECODED_MAX = 8_192
+ORPHAN_ROW_BYTES_MAX = 1_024
 """So many orphans stay decoded, if their rows are no larger than this. At that number, all are written and dropped."""
 UNWRITTEN_MAX = 512
 """Writing them holds the loop for a few milliseconds."""
@@ -750,7 +749,7 @@ class ResourceTable(BaseTable):
         return self._length
 
     def __contains__(self, key: ResourceKey) -> bool:
-        return self._generation(key) is not None
+        return key[1] in self._generations.get(key[0], ())
 
     def __iter__(self) -> Iterator[ResourceKey]:
         """In order of creation, like every iterator of this table."""
@@ -768,7 +767,7 @@ class ResourceTable(BaseTable):
         return self._latest[1]
 
     def __getitem__(self, key: ResourceKey) -> Resource:
-        resource = self.get(key)
+        resource = self._latest[1] if self._latest[0] == key else self.get(key)
         if resource is None:
             raise KeyError(key)
         return resource
