@@ -34,13 +34,13 @@ demo: $(RUNTIME) ## the main job on real files, with a crashed service and a kil
 up: $(RUNTIME) ## a three-node cluster in the foreground; Ctrl-C stops it
 	$(BIN)/garbagetruck up
 
-# About six minutes. BENCH="--scenario acquire --duration 10s" runs a part; see docs/measurements.md.
+# About six minutes. BENCH="--scenario acquire --duration 10s" runs a part; see docs/reference/measurements.md.
 bench: $(VENV)/.bench-installed ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
 # Each part has a time limit, and runs even if another has failed.
-# CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see docs/chaos.md.
+# CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see chaos/README.md.
 chaos: $(DEVELOPMENT) $(PROGRAMS) ## the long chaos and simulation run
 	$(BIN)/python tools/run_chaos.py $(CHAOS)
 
@@ -77,7 +77,7 @@ types: $(DEVELOPMENT) ## mypy --strict
 imports: $(DEVELOPMENT) ## import-linter: the machine is pure, imports point down
 	$(BIN)/lint-imports --no-logo --config importlinter.toml
 
-proto: $(DEVELOPMENT) ## generate the API's Python code, and the reasons in docs/errors.md
+proto: $(DEVELOPMENT) ## generate the API's Python code, and the reasons in docs/reference/errors.md
 	$(BIN)/python tools/generate_proto.py
 	$(BIN)/python tools/generate_errors.py
 

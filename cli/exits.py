@@ -9,7 +9,7 @@ from typing import Any
 
 
 class Exit(IntEnum):
-    """Relied on by scripts; docs/cli.md lists them."""
+    """Relied on by scripts; docs/reference/cli.md lists them."""
 
     DONE = 0
     REFUSED = 1

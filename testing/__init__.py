@@ -1,7 +1,7 @@
 """A cluster for an application's tests: a real node whose time passes only when the test says so.
 
 With pytest, write `pytest_plugins = ["garbagetruck.testing"]` in `conftest.py`, and take the fixture
-`garbagetruck_cluster`. Without it, use `with Cluster() as cluster`. docs/testing.md has the rest.
+`garbagetruck_cluster`. Without it, use `with Cluster() as cluster`. docs/guides/testing.md has the rest.
 
 No node that `serve` or `up` starts imports this package, so nothing can move its clock.
 

@@ -1,4 +1,4 @@
-"""Write the lists of scenarios and mutants into docs/chaos.md, or with --check say whether they are fresh."""
+"""Write the lists of scenarios and mutants into chaos/README.md, or with --check say whether they are fresh."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""Write the reasons in docs/errors.md, or with --check say whether they are fresh.
+"""Write the reasons in docs/reference/errors.md, or with --check say whether they are fresh.
 
 The words come from the comments of error.proto, and the gRPC codes from the tables in cluster/api/errors.py.
 """
@@ -12,7 +12,7 @@ from garbagetruck.cluster.api import errors
 
 ROOT = Path(__file__).parent.parent
 SOURCE = ROOT / "proto/garbagetruck/v1/error.proto"
-TARGET = ROOT / "docs/errors.md"
+TARGET = ROOT / "docs/reference/errors.md"
 MARK = "<!-- The rest is made by tools/generate_errors.py from error.proto; a test keeps it fresh. -->\n"
 COMMENTED_REASON = re.compile(r"((?:  //.*\n)+)  ERROR_REASON_(\w+) =")
 

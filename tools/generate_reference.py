@@ -41,8 +41,8 @@ def root_help() -> str:
 
 
 def cli_page() -> str:
-    """docs/cli.md, with each part between `<!-- generated: NAME -->` and `<!-- end -->` written anew."""
-    page = (ROOT / "docs/cli.md").read_text(encoding="utf-8")
+    """docs/reference/cli.md, with each part between `<!-- generated: NAME -->` and `<!-- end -->` written anew."""
+    page = (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8")
     commands = dict(_commands(typer.main.get_command(app), ""))
     parts = {
         "index": _index(commands),
@@ -145,8 +145,8 @@ def _markdown(text: str) -> str:
 
 
 GENERATED: dict[str, Callable[[], str]] = {
-    "docs/configuration.md": render_reference,
-    "docs/cli.md": cli_page,
+    "docs/reference/configuration.md": render_reference,
+    "docs/reference/cli.md": cli_page,
     "cli/root_help.py": root_help,
 }
 

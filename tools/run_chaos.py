@@ -29,7 +29,7 @@ LOGS_PER_CLUSTER = 7
 SOAK = "soak"
 MASS = "mass-expiry-leader-dies"
 MASS_BYTES_EACH = 3 * 3 * 1_024
-"""Three nodes, each with twice the memory for a lease and its resource that docs/measurements.md gives."""
+"""Three nodes, each with twice the memory for a lease and its resource that docs/reference/measurements.md gives."""
 PASSED, VIOLATED, UNDECIDED, INTERRUPTED = 0, 1, 3, 130
 VERDICTS = {PASSED: "passed", VIOLATED: "VIOLATED", UNDECIDED: "undecided"}
 

@@ -37,7 +37,7 @@ class Catcher:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mutant:
-    """`guard` is a hazard of docs/consensus.md or the check that is switched off. `breaks` is the invariant."""
+    """`guard` is a hazard of cluster/raft/README.md or the check that is switched off. `breaks` is the invariant."""
 
     name: str
     summary: str

@@ -1,4 +1,4 @@
-"""Mutants that the Raft simulator must catch. The hazards are numbered in docs/consensus.md.
+"""Mutants that the Raft simulator must catch. The hazards are numbered in cluster/raft/README.md.
 
 Two guards have tests in tests/unit/raft instead, because no seed reaches them: against acknowledgements of a former
 term (hazard 8), and against a vote from the wrong disk.

@@ -4,7 +4,7 @@ Without an order they are the system's clocks. Wrong readings are recorded as pr
 clock jumps; monotonic clocks change their rate and keep what they gained. Any thread may read them.
 
 `install` makes all Python code in the process read this wall clock. It does not reach the timers of loops and the
-kernel, which only wait, nor pysyncobj's clock, which decides nothing (docs/consensus.md).
+kernel, which only wait, nor pysyncobj's clock, which decides nothing (cluster/raft/README.md).
 """
 
 import threading

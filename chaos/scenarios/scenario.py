@@ -29,7 +29,7 @@ class Scenario:
     feature_level: int | None
     """What the nodes are started with. None: the newest."""
     covers: tuple[int, ...]
-    """Which of the dangers of docs/chaos.md it is about, beyond those that every run is judged by."""
+    """Which of the dangers of chaos/README.md it is about, beyond those that every run is judged by."""
     settings: Settings
     """Node settings in addition to those of every run."""
     postgres: bool

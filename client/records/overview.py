@@ -96,7 +96,7 @@ class Namespace:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What a caller may do; docs/security.md describes the fields."""
+    """What a caller may do; docs/operations/security.md describes the fields."""
 
     name: str
     role: str
@@ -174,7 +174,7 @@ class NodeStatus:
     digest: bytes
     clock_ms: int
     feature_level: int
-    """The highest level it can read (docs/consensus.md); 0 until it has reported one."""
+    """The highest level it can read (cluster/raft/README.md); 0 until it has reported one."""
     access: AccessStatus | None = None
     storage_low: bool = False
     memory_low: bool = False

@@ -6,5 +6,5 @@
 - `tables` does the same for the two settings that are tables: members and handlers.
 - `checks` checks the relations between settings.
 - `loading` merges file, environment and flags, and runs all these checks.
-- `reference` generates docs/configuration.md.
+- `reference` generates docs/reference/configuration.md.
 """

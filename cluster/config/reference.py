@@ -1,4 +1,4 @@
-"""Generates docs/configuration.md from the settings, so that it cannot disagree with the code."""
+"""Generates docs/reference/configuration.md from the settings, so that it cannot disagree with the code."""
 
 import ast
 import inspect
@@ -67,7 +67,7 @@ for writing within {reading.WRITER_WAIT_MS} ms; only `resource import` waits lon
 
 
 def render_reference() -> str:
-    """docs/configuration.md."""
+    """docs/reference/configuration.md."""
     return "\n".join([_PREAMBLE, *_sections(), _FILES])
 
 

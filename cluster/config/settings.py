@@ -106,14 +106,14 @@ class ClusterSection:
     """The cluster's name. It never changes: a node refuses data folders and peers with another one."""
     incarnation: Annotated[int, whole(1, INCARNATION_MAX)] = 1
     """The incarnation that a node with an empty folder joins: 1, or the number that the last restore reported
-    (docs/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier incarnation is
+    (docs/operations/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier incarnation is
     refused."""
     initial_grace_ms_min: Annotated[int, duration(_GRACE_MS, GRACE_MS_MAX)] = _GRACE_MS
     """The `--grace-min` of the namespace `default` in a new cluster. It counts only at the founding; afterwards only
     `garbagetruck namespace set` changes the grace. Other namespaces do not inherit it."""
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
-    to found or join the cluster. Afterwards the cluster's records count (docs/membership.md), and only this node's own
+    to found or join the cluster. Afterwards the cluster's records count (docs/operations/membership.md), and only this node's own
     entry is read."""
 
 
@@ -144,10 +144,10 @@ class NodeSection:
     """How long a stopping node waits for running cleanups and open calls, each, before it ends them."""
     feature_level: Annotated[int, whole(LEVEL_OLDEST, LEVEL_NEWEST)] = LEVEL_NEWEST
     """Lower it to roll out a version without its new features, which keeps a way back. Then raise it node by node; see
-    docs/upgrading.md."""
+    docs/operations/upgrading.md."""
     skip_entries: Annotated[tuple[SkippedEntry, ...], SKIPPED_ENTRIES] = ()
     """Log entries that crash every node. They are not applied, and an event records that. The last line of a crashed
-    node gives the text to use. It must be the same on all nodes; see docs/consensus.md."""
+    node gives the text to use. It must be the same on all nodes; see cluster/raft/README.md."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,7 +181,7 @@ class RaftSection:
     """Once the last snapshot is this old, or up to twice as old, an eighth of `snapshot_entries` or
     `snapshot_log_bytes` triggers the next. So a node that is idle after a burst restarts quickly."""
     tls_certificate: Annotated[Path | None, FILE] = None
-    """PEM file of this node's certificate, for the connections between nodes: see docs/security.md."""
+    """PEM file of this node's certificate, for the connections between nodes: see docs/operations/security.md."""
     tls_key: Annotated[Path | None, FILE] = None
     """PEM file of its key."""
     tls_authority: Annotated[Path | None, FILE] = None
@@ -285,7 +285,7 @@ class ApiSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiTlsSection:
-    """TLS for the API, on ports beside the plaintext one (docs/security.md). Changed files need no restart."""
+    """TLS for the API, on ports beside the plaintext one (docs/operations/security.md). Changed files need no restart."""
 
     listen: Annotated[Address | None, ADDRESS] = None
     """Where the API listens with TLS, for callers with a token."""
@@ -301,7 +301,7 @@ class ApiTlsSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessSection:
-    """Who may do what (docs/security.md)."""
+    """Who may do what (docs/operations/security.md)."""
 
     mode: Annotated[str, choice("off", "observe", "enforce")] = "off"
     """`off`: every caller may do everything. `observe`: the same, and `status` shows what would be refused. `enforce`:
@@ -312,7 +312,7 @@ class AccessSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsoleSection:
-    """The web console on the HTTP port (docs/console.md)."""
+    """The web console on the HTTP port (docs/operations/console.md)."""
 
     hosts: Annotated[tuple[str, ...], HOSTS] = ()
     """The names under which browsers may open the console, besides `localhost`, IP addresses and the host of this
@@ -335,7 +335,7 @@ class MemorySection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorageSection:
-    """Where snapshots and the log are copied, to survive the loss of every node's disk (docs/storage.md)."""
+    """Where snapshots and the log are copied, to survive the loss of every node's disk (docs/operations/storage.md)."""
 
     kind: Annotated[str, choice("directory", "memory", "postgres")] = "directory"
     """`postgres`: in the database `storage.dsn`. `directory`: in `storage.folder`; without it, and with `memory`, there
@@ -385,7 +385,7 @@ class StorageSection:
     cleanups_pause_after_ms: Annotated[int, duration(0, DAY_MS)] = 0
     """`0s`: an outage of the storage delays nothing. Any other value, at least `5s`, stops the leader from starting
     cleanups while none of its writes has succeeded for this long, because the cluster may have been restored elsewhere
-    (docs/disaster-recovery.md). The same on every node."""
+    (docs/operations/disaster-recovery.md). The same on every node."""
 
     @property
     def is_used(self) -> bool:
@@ -424,7 +424,7 @@ class NodeSettings:
     """The cleanups that clients may name, one table each. `kind` says which handler it is, by default the table's own
     name: `worker`, `file`, `s3`, `sql`, `kubernetes`, `http`, `grpc`, or a plug-in's. `slots`, `rate`, `burst`,
     `attempt_timeout`, `attempts` and `embargo` are its own limits; the other keys are the handler's (see
-    docs/handlers.md). Give the same on every node. A running node takes changes by itself."""
+    docs/operations/handlers.md). Give the same on every node. A running node takes changes by itself."""
 
     @property
     def member(self) -> MemberSettings:

@@ -50,7 +50,7 @@ from garbagetruck.cluster.handlers.settings import (
 
 # -- Signatures --------------------------------------------------------------------------------------------------------
 # A signature proves that a node of the cluster sent the request, and when. It covers everything that a service decides
-# by: method, path, the handler's own headers, body and time. docs/handlers/http.md shows how to verify it.
+# by: method, path, the handler's own headers, body and time. docs/reference/handlers/http.md shows how to verify it.
 
 SECRET_BYTES_MIN = 16
 TIMESTAMP = "GarbageTruck-Timestamp"

@@ -321,7 +321,7 @@ class Handler(ABC):
         """Whether a late call, however late, spares a target that was re-created meanwhile.
 
         Called on the leader before each claim, so it must be fast and perform no I/O. If it returns False, the cluster
-        blocks name and target while such a call may still arrive: see `embargo` in docs/handlers.md.
+        blocks name and target while such a call may still arrive: see `embargo` in docs/operations/handlers.md.
         """
         del parameters
         return True

@@ -135,7 +135,7 @@ def read_options(handler: str, options: Mapping[str, object], into: type[Options
         assert match is not None, "the expression takes any text"
         known = ", ".join(each.encode_name for each in msgspec.structs.fields(into))
         raise HandlerSettingsError(
-            handler, match["path"] or "", match["problem"], f"its options are {known}: see docs/handlers.md"
+            handler, match["path"] or "", match["problem"], f"its options are {known}: see docs/operations/handlers.md"
         ) from None
 
 

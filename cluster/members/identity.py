@@ -110,7 +110,7 @@ class DataFolder:
                 f"{self.path} holds no node: nothing was ever served from it. To begin a new cluster, start each of its members once"
                 " with --bootstrap; to add this node to an existing cluster, use --join. If it has served before, its disk is gone"
                 " or another one is mounted here: bring the folder back; do not bootstrap it. Where a majority of the cluster's disks is"
-                " gone for good, see `garbagetruck snapshot restore` (docs/disaster-recovery.md)"
+                " gone for good, see `garbagetruck snapshot restore` (docs/operations/disaster-recovery.md)"
             )
         self._lock()
         try:

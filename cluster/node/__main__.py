@@ -23,7 +23,7 @@ from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 def main(disk: Disk = REAL_DISK, clocks: Clocks = SYSTEM_CLOCKS) -> int:
     """Run a node, and return the exit code. `disk` and `clocks` are for fault injection."""
     parser = argparse.ArgumentParser(prog="garbagetruck.cluster.node", description="Run one node of a cluster.")
-    parser.add_argument("--config", type=Path, required=True, help="TOML file; see docs/configuration.md")
+    parser.add_argument("--config", type=Path, required=True, help="TOML file; see docs/reference/configuration.md")
     begin = parser.add_mutually_exclusive_group()
     begin.add_argument("--bootstrap", action="store_true", help="make this empty folder a node of a new cluster")
     begin.add_argument("--join", action="store_true", help="make this empty folder a new node of an existing cluster")

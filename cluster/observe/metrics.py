@@ -1,6 +1,6 @@
 """A node's Prometheus metrics. Events are counted as they happen; state is looked up at each scrape.
 
-The tables of docs/metrics.md are generated from the help texts. Names that end as etcd's mean the same.
+The tables of docs/reference/metrics.md are generated from the help texts. Names that end as etcd's mean the same.
 
 Invariants: names follow Prometheus's conventions (base units, `_total`). Every label has a bounded set of values, so no
 id, holder or resource is one. Nothing here blocks or raises.

@@ -3,7 +3,7 @@
 The library is used as published: nothing is copied from it, and no name-mangled attribute is read or written.
 
 Its hazards follow, each with the place that closes it. Line numbers are of `syncobj.py` unless a file is named. Other
-modules cite the hazards by number, and docs/consensus.md lists the tests of each.
+modules cite the hazards by number, and cluster/raft/README.md lists the tests of each.
 
 1.  A follower truncates entries that a message repeats (991). A leader resends after every answer (1080).
     Closed: `transport.fit` on the follower; `transport.SentEntries` on the leader.

@@ -1,9 +1,9 @@
-# Three nodes on one host. docs/deploy/compose.md shows how to make the secrets and found the cluster.
+# Three nodes on one host. docs/operations/deploy/compose.md shows how to make the secrets and found the cluster.
 name: garbagetruck
 
 x-node: &node
   image: garbagetruck:0.4.0
-  pull_policy: never # you build it: docs/deploy/image.md
+  pull_policy: never # you build it: docs/operations/deploy/image.md
   command: [serve]
   restart: unless-stopped
   stop_signal: SIGTERM

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: garbagetruck
-description: Leases on external resources, replicated with Raft. See docs/deploy/helm.md.
+description: Leases on external resources, replicated with Raft. See docs/operations/deploy/helm.md.
 type: application
 version: 0.4.0
 appVersion: "0.4.0"

@@ -1,4 +1,4 @@
-# docs/deploy/helm.md shows how to install this chart.
+# docs/operations/deploy/helm.md shows how to install this chart.
 
 # Founds a new cluster on empty volumes, once. Pass it with --set to `helm install`, and keep it out of your files.
 found: false
@@ -9,7 +9,7 @@ initialGraceMin: 15m
 replicas: 3
 
 image:
-  # Required: where you pushed the image of docs/deploy/image.md.
+  # Required: where you pushed the image of docs/operations/deploy/image.md.
   repository: ""
   # Default: the chart's appVersion. Put it in quotes: YAML reads 1.0 as 1.
   tag: ""

@@ -1,4 +1,4 @@
-# Build it in a checkout or an unpacked sdist. docs/deploy/image.md has the commands.
+# Build it in a checkout or an unpacked sdist. docs/operations/deploy/image.md has the commands.
 FROM python:3.11-slim-bookworm AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /source

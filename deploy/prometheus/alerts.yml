@@ -1,4 +1,4 @@
-# Alerts for Prometheus: name this file under `rule_files`. docs/metrics.md describes the metrics.
+# Alerts for Prometheus: name this file under `rule_files`. docs/reference/metrics.md describes the metrics.
 # The rules group by job, so scrape each cluster as a job of its own.
 groups:
   - name: garbagetruck
@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
-            Start it with its own data folder. If that is lost, docs/membership.md says how to replace the node.
+            Start it with its own data folder. If that is lost, docs/operations/membership.md says how to replace the node.
       # Service discovery drops the target of a pod that is gone, so only the other nodes know that it is missing.
       - alert: GarbageTruckNodeMissing
         expr: >-
@@ -113,7 +113,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nodes of {{ $labels.job }} do not agree on the state, and clean nothing"
-          description: docs/consensus.md, "Digests", says what to do before you resume cleanups.
+          description: cluster/raft/README.md, "Digests", says what to do before you resume cleanups.
       - alert: GarbageTruckOrphansNotReclaimed
         expr: max by (job) (garbagetruck_oldest_overdue_cleanup_seconds) > 300
         for: 5m
@@ -127,13 +127,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has {{ $value }} dead letters: they wait for an operator"
-          description: docs/stuck-cleanups.md says how to retry or settle them.
+          description: docs/operations/stuck-cleanups.md says how to retry or settle them.
       - alert: GarbageTruckFleetNotHeard
         expr: max by (job) (garbagetruck_fleet_brake_engaged) == 1
         labels: {severity: critical}
         annotations:
           summary: "Most holders of {{ $labels.job }} went silent; their resources are not cleaned"
-          description: If their network is cut, wait. If they are gone for good, release the brake (docs/brakes.md).
+          description: If their network is cut, wait. If they are gone for good, release the brake (docs/operations/brakes.md).
       - alert: GarbageTruckBrakeEngaged
         expr: max by (job) (garbagetruck_brakes_engaged) > 0
         for: 5m
@@ -156,7 +156,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} handlers of {{ $labels.job }} fail, and are tried one cleanup at a time"
-          description: "`garbagetruck status` names them. See docs/brakes.md."
+          description: "`garbagetruck status` names them. See docs/operations/brakes.md."
       - alert: GarbageTruckHandlerMissing
         expr: max by (job) (garbagetruck_cleanups_of_unknown_handlers) > 0
         for: 5m
@@ -214,7 +214,7 @@ groups:
           summary: "Cleanups of {{ $labels.handler }} in {{ $labels.job }} wait for {{ $value }} hosts without a worker"
           description: >-
             `garbagetruck handler list` names the hosts; start their workers. The cleanups of a host that is gone for
-            good become dead letters after the handler's `absent_max`; give them up then (docs/stuck-cleanups.md).
+            good become dead letters after the handler's `absent_max`; give them up then (docs/operations/stuck-cleanups.md).
       - alert: GarbageTruckDiskAlmostFull
         expr: garbagetruck_storage_low == 1
         labels: {severity: critical}
@@ -336,7 +336,7 @@ groups:
           summary: "{{ $labels.job }} does not remember keeps: a job that is retried can get a kept thing deleted"
           description: >-
             Once every program that erases kept things uses `unkeep`, run
-            `garbagetruck namespace limits --keeps-mib-max 64` (docs/upgrading.md). If you chose 0, remove this rule.
+            `garbagetruck namespace limits --keeps-mib-max 64` (docs/operations/upgrading.md). If you chose 0, remove this rule.
       - alert: GarbageTruckOrphansContainKeeps
         expr: max by (job) (garbagetruck_cleanups_containing_keeps) > 0
         for: 30m
@@ -378,13 +378,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} keeps {{ $value }} resources because their holders were refused"
-          description: "Mend the grant, and remove the holds once the holders are back (docs/security.md)."
+          description: "Mend the grant, and remove the holds once the holders are back (docs/operations/security.md)."
       - alert: GarbageTruckCertificateInvalid
         expr: garbagetruck_api_certificate_invalid == 1
         labels: {severity: critical}
         annotations:
           summary: "Clients cannot connect to {{ $labels.instance }}: its API certificate is not valid now"
-          description: "Cluster time stands still while it leads. Replace it; no restart is needed (docs/security.md)."
+          description: "Cluster time stands still while it leads. Replace it; no restart is needed (docs/operations/security.md)."
       - alert: GarbageTruckCertificateFilesInvalid
         expr: garbagetruck_api_tls_invalid == 1
         for: 5m
@@ -397,10 +397,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.name }} expires in {{ $value | humanizeDuration }}"
-          description: "Replace it; no restart is needed (docs/security.md)."
+          description: "Replace it; no restart is needed (docs/operations/security.md)."
       - alert: GarbageTruckCredentialExpiresIn7Days
         expr: (garbagetruck_credential_expiry_timestamp_seconds - time()) < 7 * 86400
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.name }} expires within a week, or has expired"
-          description: "Replace it now; no restart is needed (docs/security.md)."
+          description: "Replace it now; no restart is needed (docs/operations/security.md)."

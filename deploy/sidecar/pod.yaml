@@ -1,4 +1,4 @@
-# A side container holds the pod's lease, and the program needs no change. See docs/deploy/sidecar.md.
+# A side container holds the pod's lease, and the program needs no change. See docs/operations/deploy/sidecar.md.
 apiVersion: v1
 kind: Pod
 metadata:

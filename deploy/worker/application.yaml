@@ -1,4 +1,4 @@
-# A program that leases a folder on its host's scratch disk. See docs/deploy/scratch-disk.md.
+# A program that leases a folder on its host's scratch disk. See docs/operations/deploy/scratch-disk.md.
 apiVersion: v1
 kind: Pod
 metadata:

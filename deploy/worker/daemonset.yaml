@@ -1,4 +1,4 @@
-# One worker on each host cleans the leased files in its /var/scratch. See docs/deploy/scratch-disk.md.
+# One worker on each host cleans the leased files in its /var/scratch. See docs/operations/deploy/scratch-disk.md.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

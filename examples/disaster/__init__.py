@@ -1,1 +1,1 @@
-"""`make disaster` runs the steps of docs/disaster-recovery.md."""
+"""`make disaster` runs the steps of docs/operations/disaster-recovery.md."""

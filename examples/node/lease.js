@@ -1,4 +1,4 @@
-// Makes a temporary file, and passes it on by a ticket. docs/node.md describes the client.
+// Makes a temporary file, and passes it on by a ticket. docs/guides/node.md describes the client.
 //
 // Start `garbagetruck up` in another terminal. Then, in this folder or a copy of it:
 //

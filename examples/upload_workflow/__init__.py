@@ -1,4 +1,4 @@
-"""An upload workflow of three services, on real files: `make demo`. See docs/demo.md.
+"""An upload workflow of three services, on real files: `make demo`. See examples/upload_workflow/README.md.
 
 - `upload_service` stores a picture, has it indexed, and gives the customer a ticket for it.
 - `processing_service` uses the picture, makes a thumbnail, and holds both while the customer edits.

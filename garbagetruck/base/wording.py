@@ -1,7 +1,7 @@
 """Reads commands and numbers out of the cluster's sentences, for the command line and the console.
 
 It is for text that has no fields: what a node of version 0.1 to 0.3 says, and the stored sentences, which never change.
-Add nothing here for a new message. Give that message fields instead, as docs/errors.md describes.
+Add nothing here for a new message. Give that message fields instead, as docs/reference/errors.md describes.
 """
 
 import re

@@ -256,7 +256,7 @@ class HistorySchema:
         name = self._settings.schema
         if lacking := await session.value("schema_privileges_lacking", name, TABLES):
             problem = f"the role lacks {lacking} on the history's tables in schema {name}"
-            raise StorageMisconfigured(f"{problem}; grant it (docs/storage.md)")
+            raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")
         await self._lacking(session)
 
     async def _lacking(self, session: Session) -> Sequence[tuple[int, str, str]]:

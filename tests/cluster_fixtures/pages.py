@@ -48,7 +48,7 @@ exit "$code"
 
 class Block(NamedTuple):
     place: str
-    """`docs/cli.md:12`."""
+    """`docs/reference/cli.md:12`."""
     heading: str
     commands: list[str]
 

@@ -22,7 +22,7 @@ def run(*command, **options):
 
 def session_program():
     """The manual's first program that opens a session."""
-    programs = re.findall(r"```python\n(.*?)```", (ROOT / "docs/client.md").read_text(), re.DOTALL)
+    programs = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/client.md").read_text(), re.DOTALL)
     return next(each for each in programs if "import garbagetruck" in each and ".session(" in each)
 
 

@@ -141,7 +141,7 @@ class Site:
 class Systemd(Site):
     """All processes have the test's user. The sticky bit marks a file that `chown` gave to the node's user."""
 
-    page = "docs/production.md"
+    page = "docs/operations/production.md"
     spellings = (
         (r"cluster\.toml > node\.toml", "cluster.toml | sed -f {folder}/$node/local.sed > node.toml"),
         (r"ssh root@\$node\.example\.com 'cd (.*)'", r"(cd {folder}/$node\1)"),
@@ -205,7 +205,7 @@ class Systemd(Site):
 
 
 class Compose(Site):
-    page = "docs/deploy/compose.md"
+    page = "docs/operations/deploy/compose.md"
     spellings = (
         (r"localhost:760(\d)", r"{net}\1:7601"),
         (r"\bn(\d):7", r"{net}\1:7"),

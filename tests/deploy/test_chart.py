@@ -29,7 +29,7 @@ RESTRICTED = ("pod-security.kubernetes.io/enforce=restricted", "pod-security.kub
 
 
 class Kubernetes(Site):
-    page = "docs/deploy/helm.md"
+    page = "docs/operations/deploy/helm.md"
     founders = ("truck-0", "truck-1", "truck-2")
     pod_net = IPV6
 
@@ -102,7 +102,7 @@ def side_container(site):
     def leases():
         return site.type(f"garbagetruck lease list --holder app-{pod.metadata['uid']} -o name 2>/dev/null").split()
 
-    site.follow("As a side container", page="docs/deploy/sidecar.md")
+    site.follow("As a side container", page="docs/operations/deploy/sidecar.md")
     pod = until(lambda: site.kubelet.pod("render"))
     until(lambda: pod.ready_s)
     (lease,) = leases()

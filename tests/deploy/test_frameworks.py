@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/frameworks.md with Django, gunicorn and PostgreSQL, and with Celery and Redis."""
+"""Runs the code blocks of docs/guides/frameworks.md with Django, gunicorn and PostgreSQL, and with Celery and Redis."""
 
 import os
 import re
@@ -27,7 +27,7 @@ from tests.support.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(300)]
 
-PAGE = ROOT / "docs/frameworks.md"
+PAGE = ROOT / "docs/guides/frameworks.md"
 LARGE_BYTES = 3_000_000
 """Django writes an upload of this size to a file."""
 BESIDES_THE_PAGE = {

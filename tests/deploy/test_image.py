@@ -143,7 +143,7 @@ def test_a_prepared_machine_has_what_the_unit_needs(work):
     machine, service = Stage(work, "machine"), unit()
     machine.apply("WORKDIR", "/checkout")
     machine.apply("COPY", ". .")
-    (block,) = (each for each in blocks("docs/production.md") if each.heading == "Prepare each machine")
+    (block,) = (each for each in blocks("docs/operations/production.md") if each.heading == "Prepare each machine")
     machine.run("\n".join(block.commands))
     for command in ("garbagetruck", service["ExecStart"].split()[0]):
         assert __version__ in machine.run(f"runuser -u {service['User']} -- {command} version")

@@ -32,7 +32,7 @@ from tests.support.waiting import eventually, until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE = ROOT / "docs/handlers/kubernetes.md"
+PAGE = ROOT / "docs/reference/handlers/kubernetes.md"
 RIGHTS, VALUES = blocks(PAGE, "yaml")
 LABELS = {"cleanup": "garbagetruck"}
 HOLD = ["example.com/hold"]

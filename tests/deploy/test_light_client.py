@@ -1,4 +1,4 @@
-"""The light distribution, installed as docs/install.md says, and both distributions on other systems."""
+"""The light distribution, installed as docs/learn/install.md says, and both distributions on other systems."""
 
 import re
 import shutil
@@ -17,7 +17,7 @@ from tests.deploy.files import run
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
 
-PAGE = (ROOT / "docs/install.md").read_text()
+PAGE = (ROOT / "docs/learn/install.md").read_text()
 PACKAGES = {"garbagetruck-client", "googleapis-common-protos", "grpcio", "protobuf", "typing-extensions"}
 FIXTURE = "import garbagetruck.testing as testing\nwith testing.Cluster() as cluster: cluster.advance('1s')"
 WORKER = """

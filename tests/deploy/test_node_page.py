@@ -1,4 +1,4 @@
-"""docs/node.md works to the letter, with dependencies from npm."""
+"""docs/guides/node.md works to the letter, with dependencies from npm."""
 
 import json
 import re
@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
 
-PAGE = "docs/node.md"
+PAGE = "docs/guides/node.md"
 PACK, INSTALL = blocks(PAGE)[0].commands
 LOADS = """node -e 'require("garbagetruck-cluster").connect("127.0.0.1:1").then((truck) => truck.close())'"""
 CONNECT = 'import { connect } from "garbagetruck-cluster";\nconst truck = await connect();\n'

@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-RECOVERY, MEMBERS = "docs/disaster-recovery.md", "docs/membership.md"
+RECOVERY, MEMBERS = "docs/operations/disaster-recovery.md", "docs/operations/membership.md"
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.deploy.files import DEPLOY, run
 from tests.programs import program
 from tests.support.waiting import until
 
-PAGE = "docs/deploy/scratch-disk.md"
+PAGE = "docs/operations/deploy/scratch-disk.md"
 DAEMON_SET, APPLICATION = DEPLOY / "worker/daemonset.yaml", DEPLOY / "worker/application.yaml"
 UNIT = DEPLOY / "worker/garbagetruck-scratch.service"
 SERVICE = dict(re.findall(r"^(\w+)=(.*)", UNIT.read_text(), re.MULTILINE))

@@ -100,7 +100,7 @@ async def test_restore_after_majority_loss_loses_nothing(
         told = await refuses(cluster, node_id)
         assert f"{cluster.nodes[node_id].data_dir} holds no node" in told
         assert "do not bootstrap it" in told
-        assert "`garbagetruck snapshot restore` (docs/disaster-recovery.md)" in told
+        assert "`garbagetruck snapshot restore` (docs/operations/disaster-recovery.md)" in told
     cluster.serve(LEFT)
     line = await until_logged(cluster, LEFT, "no_majority")
     assert (line["not_connected"], line["needed"], line["of"]) == (["n1", "n2"], 2, 3)

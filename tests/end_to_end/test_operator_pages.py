@@ -1,4 +1,4 @@
-"""The commands of docs/brakes.md and docs/stuck-cleanups.md work on a cluster that has those troubles."""
+"""The commands of docs/operations/brakes.md and docs/operations/stuck-cleanups.md work on a cluster that has those troubles."""
 
 import json
 
@@ -30,7 +30,7 @@ def test_dead_letters_are_explained_retried_and_finished(reader):
     def both_are_dead():
         return [each["state"] for each in listed(reader)] == ["dead_letter"] * 2
 
-    look, retry, finish = (each.commands for each in blocks("docs/stuck-cleanups.md"))
+    look, retry, finish = (each.commands for each in blocks("docs/operations/stuck-cleanups.md"))
     reader.run("garbagetruck namespace set default --attempts-max 1")
     for name in ("uploads/42", "uploads/43"):
         reader.run(f"garbagetruck lease acquire {name} --ttl 1s --grace 0s --cleanup http:path={name}")
@@ -55,7 +55,7 @@ def lose_holders(reader, namespaces, obstacle):
 
 
 def test_brake_and_breaker_commands_work(reader):
-    release, adjust, (adjust_fleet, release_fleet), close = (each.commands for each in blocks("docs/brakes.md"))
+    release, adjust, (adjust_fleet, release_fleet), close = (each.commands for each in blocks("docs/operations/brakes.md"))
     lose_holders(reader, ["default"] * 3, "brake")
     assert "r2" in reader.run(*release)
     until(lambda: not listed(reader))

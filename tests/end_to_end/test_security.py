@@ -1,4 +1,4 @@
-"""docs/security.md: its trial, its steps on a living cluster, and what must hold once that is closed."""
+"""docs/operations/security.md: its trial, its steps on a living cluster, and what must hold once that is closed."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ from tests.cluster_fixtures.ports import free_base_port
 from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, Caller, check_every_method, file
 
-PAGE = "docs/security.md"
+PAGE = "docs/operations/security.md"
 
 
 def commands(heading):

@@ -515,7 +515,7 @@ def test_child_connects_only_outside_of_blocks():
 
 
 def test_programs_of_the_manual_run():
-    source = "".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/temporary.md").read_text(), re.DOTALL))
+    source = "".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/temporary.md").read_text(), re.DOTALL))
     with python(source) as program:
         assert program.stdout.read().startswith("b'picture'")
     assert program.returncode == 0

@@ -1,4 +1,4 @@
-"""Files that were deleted by mistake come back: as docs/undo.md says, and after a kill amid the deletions."""
+"""Files that were deleted by mistake come back: as docs/operations/undo.md says, and after a kill amid the deletions."""
 
 import asyncio
 import json
@@ -180,7 +180,7 @@ def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
 @pytest.mark.long
 def test_documented_steps_undo_wrong_release(tmp_path):
     def follow(heading, part=slice(None)):
-        section = [block for block in blocks("docs/undo.md") if block.heading == heading][part]
+        section = [block for block in blocks("docs/operations/undo.md") if block.heading == heading][part]
         return reader.run(*(each for block in section for each in block.commands))
 
     def tracked():

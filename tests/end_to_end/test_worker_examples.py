@@ -18,7 +18,7 @@ from tests.cluster_fixtures.pages import Reader, blocks
 from tests.programs import program
 from tests.support.waiting import until
 
-MANUAL = "docs/workers.md"
+MANUAL = "docs/guides/workers.md"
 EXAMPLES = ROOT / "examples/workers"
 
 

@@ -1,4 +1,4 @@
-"""Each sentence of docs/guarantees.md, with the tests that try it together with another feature."""
+"""Each sentence of docs/learn/guarantees.md, with the tests that try it together with another feature."""
 
 import re
 import shutil
@@ -30,7 +30,7 @@ from tests.unit.api.stand import stand
 from tests.unit.machine.lives import abandon, acquire, acquiring, clean, keep, row
 
 TESTS = Path(__file__).parents[1]
-PAGE = TESTS.parent / "docs/guarantees.md"
+PAGE = TESTS.parent / "docs/learn/guarantees.md"
 TTL_MS = 10_000
 
 TRIED_BY = {

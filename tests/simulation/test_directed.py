@@ -14,7 +14,7 @@ SEEDS = range(1, 41)
 ALL_WITHIN_MS = 4_000
 """One attempt that hangs, the pause after it, and the next one."""
 HALF_WITHIN_MS = 1_000
-"""docs/metrics.md promises it for 99 in 100, on a node whose handlers do not hang."""
+"""docs/reference/metrics.md promises it for 99 in 100, on a node whose handlers do not hang."""
 QUICK_MUTANTS = (
     "retried-request-applies-twice",
     "fencing-tokens-repeat",

@@ -206,7 +206,7 @@ class IncarnationKeeper:
 
 PUT_BACK = (
     "the disks of this cluster were put back to an earlier time, and it has forgotten what was acknowledged since: see"
-    " docs/disaster-recovery.md"
+    " docs/operations/disaster-recovery.md"
 )
 
 

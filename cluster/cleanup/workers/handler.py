@@ -23,7 +23,7 @@ ABSENT_MS_MAX = 365 * 24 * 3_600_000
 
 
 class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """docs/workers.md describes them."""
+    """docs/guides/workers.md describes them."""
 
     per_host: bool = False
     absent_max: str = "7d"

@@ -6,7 +6,7 @@
 {{- $kept = or $kept (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (print "data-" .)) }}
 {{- end }}
 {{- if not $kept }}
-{{- fail (printf "%s was founded before, and its volumes are gone. Restore it (docs/disaster-recovery.md). To begin an empty cluster instead: kubectl delete configmap %s --namespace %s" .Release.Name $record .Release.Namespace) }}
+{{- fail (printf "%s was founded before, and its volumes are gone. Restore it (docs/operations/disaster-recovery.md). To begin an empty cluster instead: kubectl delete configmap %s --namespace %s" .Release.Name $record .Release.Namespace) }}
 {{- end }}
 {{- end }}
 # The pods record the founding in one ConfigMap. See found.py.

@@ -1,5 +1,5 @@
 {{- define "garbagetruck.container" -}}
-{{- $repository := required "image.repository is missing; see docs/deploy/image.md" .Values.image.repository -}}
+{{- $repository := required "image.repository is missing; see docs/operations/deploy/image.md" .Values.image.repository -}}
 {{- $tag := include "garbagetruck.text" (list "image.tag" .Values.image.tag) -}}
 image: "{{ $repository }}:{{ $tag | default .Chart.AppVersion }}"
 resources: {{ toJson .Values.resources }}

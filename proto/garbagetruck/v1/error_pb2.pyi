@@ -33,7 +33,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_NO_LEADER: _ErrorReason.ValueType  # 2
     """No leader was known or reachable within the call's deadline.
     Remedy: Retry. If it lasts, the nodes' logs name the missing members (`no_majority`); see
-    docs/disaster-recovery.md.
+    docs/operations/disaster-recovery.md.
     """
     ERROR_REASON_NO_QUORUM: _ErrorReason.ValueType  # 3
     """No majority answers the leader, which will soon step down.
@@ -119,7 +119,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The resource's cleanup is running, or may have deleted something (metadata: `state`). Or it is done, and an
     unfenced attempt may still arrive (metadata: `until_ms`, in cluster time).
     Remedy: Call again after `RetryInfo`, which is never 0. Without `RetryInfo`, an operator must settle the cleanup:
-    docs/stuck-cleanups.md.
+    docs/operations/stuck-cleanups.md.
     """
     ERROR_REASON_RESOURCE_IN_USE: _ErrorReason.ValueType  # 47
     """The resource has leases, so it cannot be forgotten, nor its cleanup finished. Metadata: `leases`.
@@ -195,7 +195,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_PERMISSION_DENIED: _ErrorReason.ValueType  # 36
     """The grant does not allow this call. Every refused renewal gets this, also one without credentials.
     Remedy: Ask the operator, and keep renewing: the lease has not ended, and its resource will get a hold
-    (docs/security.md).
+    (docs/operations/security.md).
     """
     ERROR_REASON_INTERNAL: _ErrorReason.ValueType  # 37
     """The server has a bug. Its log has the details.
@@ -212,7 +212,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_MEMBERSHIP_CHANGE_PENDING: _ErrorReason.ValueType  # 42
     """Another member is joining or leaving. Metadata: `member`, `role` (`learner` or `leaving`).
     Remedy: Wait until `member list` shows that it votes or is gone. `status` says why it waits; see
-    docs/membership.md.
+    docs/operations/membership.md.
     """
     ERROR_REASON_LAST_VOTER: _ErrorReason.ValueType  # 43
     """The only voting member cannot be removed.
@@ -234,7 +234,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_FEATURE_NOT_ENABLED: _ErrorReason.ValueType  # 45
     """Some members are too old for this call, and the message names them. Metadata, if the log refused it: `level`,
     `needed`, `members` (separated by commas).
-    Remedy: Finish their upgrade (docs/upgrading.md). A single such member can be removed instead.
+    Remedy: Finish their upgrade (docs/operations/upgrading.md). A single such member can be removed instead.
     """
     ERROR_REASON_STORAGE_AWAY: _ErrorReason.ValueType  # 70
     """The node's storage does not answer.
@@ -250,7 +250,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_STORAGE_ABSENT: _ErrorReason.ValueType  # 73
     """The node has no storage configured.
-    Remedy: Give it one (docs/storage.md), or ask a node that has one.
+    Remedy: Give it one (docs/operations/storage.md), or ask a node that has one.
     """
     ERROR_REASON_STORAGE_REFUSED: _ErrorReason.ValueType  # 74
     """The storage refuses the write, because of its settings, privileges or space, or because a restored cluster now
@@ -302,7 +302,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Every value of google.rpc.ErrorInfo.reason that this API uses; on the wire without the prefix `ERROR_REASON_`.
 
-    "Metadata" names the keys of ErrorInfo.metadata. docs/errors.md lists the reasons by gRPC code.
+    "Metadata" names the keys of ErrorInfo.metadata. docs/reference/errors.md lists the reasons by gRPC code.
     """
 
 ERROR_REASON_UNSPECIFIED: ErrorReason.ValueType  # 0
@@ -314,7 +314,7 @@ Remedy: Retry, at the leader if you like.
 ERROR_REASON_NO_LEADER: ErrorReason.ValueType  # 2
 """No leader was known or reachable within the call's deadline.
 Remedy: Retry. If it lasts, the nodes' logs name the missing members (`no_majority`); see
-docs/disaster-recovery.md.
+docs/operations/disaster-recovery.md.
 """
 ERROR_REASON_NO_QUORUM: ErrorReason.ValueType  # 3
 """No majority answers the leader, which will soon step down.
@@ -400,7 +400,7 @@ ERROR_REASON_RESOURCE_BEING_CLEANED: ErrorReason.ValueType  # 22
 """The resource's cleanup is running, or may have deleted something (metadata: `state`). Or it is done, and an
 unfenced attempt may still arrive (metadata: `until_ms`, in cluster time).
 Remedy: Call again after `RetryInfo`, which is never 0. Without `RetryInfo`, an operator must settle the cleanup:
-docs/stuck-cleanups.md.
+docs/operations/stuck-cleanups.md.
 """
 ERROR_REASON_RESOURCE_IN_USE: ErrorReason.ValueType  # 47
 """The resource has leases, so it cannot be forgotten, nor its cleanup finished. Metadata: `leases`.
@@ -476,7 +476,7 @@ Remedy: Send a valid one. `access who` tests it.
 ERROR_REASON_PERMISSION_DENIED: ErrorReason.ValueType  # 36
 """The grant does not allow this call. Every refused renewal gets this, also one without credentials.
 Remedy: Ask the operator, and keep renewing: the lease has not ended, and its resource will get a hold
-(docs/security.md).
+(docs/operations/security.md).
 """
 ERROR_REASON_INTERNAL: ErrorReason.ValueType  # 37
 """The server has a bug. Its log has the details.
@@ -493,7 +493,7 @@ Remedy: Read it again, and decide again.
 ERROR_REASON_MEMBERSHIP_CHANGE_PENDING: ErrorReason.ValueType  # 42
 """Another member is joining or leaving. Metadata: `member`, `role` (`learner` or `leaving`).
 Remedy: Wait until `member list` shows that it votes or is gone. `status` says why it waits; see
-docs/membership.md.
+docs/operations/membership.md.
 """
 ERROR_REASON_LAST_VOTER: ErrorReason.ValueType  # 43
 """The only voting member cannot be removed.
@@ -515,7 +515,7 @@ Remedy: Choose another, or remove that member first.
 ERROR_REASON_FEATURE_NOT_ENABLED: ErrorReason.ValueType  # 45
 """Some members are too old for this call, and the message names them. Metadata, if the log refused it: `level`,
 `needed`, `members` (separated by commas).
-Remedy: Finish their upgrade (docs/upgrading.md). A single such member can be removed instead.
+Remedy: Finish their upgrade (docs/operations/upgrading.md). A single such member can be removed instead.
 """
 ERROR_REASON_STORAGE_AWAY: ErrorReason.ValueType  # 70
 """The node's storage does not answer.
@@ -531,7 +531,7 @@ Remedy: Retry, or ask that node directly.
 """
 ERROR_REASON_STORAGE_ABSENT: ErrorReason.ValueType  # 73
 """The node has no storage configured.
-Remedy: Give it one (docs/storage.md), or ask a node that has one.
+Remedy: Give it one (docs/operations/storage.md), or ask a node that has one.
 """
 ERROR_REASON_STORAGE_REFUSED: ErrorReason.ValueType  # 74
 """The storage refuses the write, because of its settings, privileges or space, or because a restored cluster now

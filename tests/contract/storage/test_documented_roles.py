@@ -1,4 +1,4 @@
-"""The roles in docs/storage.md: made as it says, able to do what it says, and no more."""
+"""The roles in docs/operations/storage.md: made as it says, able to do what it says, and no more."""
 
 import asyncio
 import re
@@ -37,7 +37,7 @@ class Roles:
     def __init__(self, server: EmbeddedPostgres) -> None:
         self._name = f"documented_{secrets.token_hex(4)}"
         self._rig = PostgresRig(server, schema=self._name)
-        text = (ROOT / "docs" / "storage.md").read_text(encoding="utf-8")
+        text = (ROOT / "docs/operations/storage.md").read_text(encoding="utf-8")
         made, after = (
             block.replace("garbagetruck", self._name) for block in re.findall(r"```sql\n(.*?)```", text, re.DOTALL)
         )

@@ -1,4 +1,4 @@
-"""The examples and columns in docs/history.md, which read the history without GarbageTruck."""
+"""The examples and columns in docs/operations/history.md, which read the history without GarbageTruck."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ ROWS = [ended("invoices/1", labels={"user": "42"}), ended("invoices/2", 1, label
 
 
 def section(heading):
-    return (ROOT / "docs" / "history.md").read_text(encoding="utf-8").split(f"## {heading}\n")[1].split("\n## ")[0]
+    return (ROOT / "docs/operations/history.md").read_text(encoding="utf-8").split(f"## {heading}\n")[1].split("\n## ")[0]
 
 
 def example(heading):

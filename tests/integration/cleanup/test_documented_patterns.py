@@ -1,4 +1,4 @@
-"""Runs docs/patterns.md against a node with the page's handlers, a service and PostgreSQL."""
+"""Runs docs/guides/patterns.md against a node with the page's handlers, a service and PostgreSQL."""
 
 import asyncio
 import getpass
@@ -20,7 +20,7 @@ from tests.integration.cleanup.recipes import FAILED, desk_at
 from tests.programs import program
 from tests.support.waiting import until
 
-PAGE = ROOT / "docs/patterns.md"
+PAGE = ROOT / "docs/guides/patterns.md"
 PREVIEWS, SCHEMAS = blocks(PAGE, "toml")
 UPLOADS, FIXTURE = blocks(PAGE, "python")
 SHORT_TTL_S = 3

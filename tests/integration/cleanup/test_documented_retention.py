@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/retention.md against a node, with failures, repetitions and readers in between."""
+"""Runs the recipes of docs/guides/retention.md against a node, with failures, repetitions and readers in between."""
 
 import os
 import re
@@ -9,7 +9,7 @@ from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.recipes import desk_at
 from tests.support.waiting import until
 
-PAGE = ROOT / "docs/retention.md"
+PAGE = ROOT / "docs/guides/retention.md"
 WARN, PRUNE = blocks(PAGE, "python")
 
 

@@ -1,4 +1,4 @@
-"""The examples of docs/handlers.md do at real stores what they say."""
+"""The examples of docs/operations/handlers.md do at real stores what they say."""
 
 import tomllib
 from typing import Any

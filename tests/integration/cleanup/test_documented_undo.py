@@ -1,4 +1,4 @@
-"""Runs the commands of docs/undo.md for objects and rows, on real stores."""
+"""Runs the commands of docs/operations/undo.md for objects and rows, on real stores."""
 
 import asyncio
 import os
@@ -17,10 +17,10 @@ from tests.integration.cleanup.stores import attempt, bucket_of
 from tests.programs import program
 from tests.support.waiting import eventually
 
-PAGE = ROOT / "docs/undo.md"
+PAGE = ROOT / "docs/operations/undo.md"
 MISTAKE_AT = "2026-12-23T01:00"
 PREPARE_BUCKET, UNDO_OBJECTS = (each.commands for each in pages.blocks(PAGE) if each.heading == "Objects")
-(ERASE_VERSIONS,) = (each.commands for each in pages.blocks("docs/handlers/s3.md") if each.heading == "Versions")
+(ERASE_VERSIONS,) = (each.commands for each in pages.blocks("docs/reference/handlers/s3.md") if each.heading == "Versions")
 PREPARE_TABLE, PURGE_ROWS, UNDO_ROWS = blocks(PAGE, "sql")
 ODD_KEYS = ("tmp/a b", 'tmp/it\'s "$HOME"', "tmp/größe+1%20&<")
 

@@ -1,4 +1,4 @@
-"""What docs/handlers.md and the examples' READMEs show is what the handlers take."""
+"""What docs/operations/handlers.md and the examples' READMEs show is what the handlers take."""
 
 import json
 import re

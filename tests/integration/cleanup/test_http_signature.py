@@ -1,4 +1,4 @@
-"""What an `http` handler signs is what arrives, and what docs/handlers/http.md tells services to verify."""
+"""What an `http` handler signs is what arrives, and what docs/reference/handlers/http.md tells services to verify."""
 
 import hashlib
 import hmac
@@ -17,7 +17,7 @@ from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.examples_of_services import example
 from tests.integration.cleanup.http_service import NOW_S, SECRET, Service, http_handler
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "handlers" / "http.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/handlers/http.md"
 KEY = SECRET.encode()
 ROW = {"path": "rows/ü 42&x=(1)"}
 

@@ -1,4 +1,4 @@
-"""The recipes of docs/handlers/s3.md for uploads that outlast their lease, against real stores."""
+"""The recipes of docs/reference/handlers/s3.md for uploads that outlast their lease, against real stores."""
 
 import json
 import re
@@ -17,7 +17,7 @@ from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import bucket_of
 from tests.support.waiting import eventually
 
-PAGE = ROOT / "docs/handlers/s3.md"
+PAGE = ROOT / "docs/reference/handlers/s3.md"
 KEY = "tmp/42"
 BLOB = ("blobs", {"key": KEY})
 SLOWEST_MS = 3_600_000

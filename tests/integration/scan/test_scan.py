@@ -404,7 +404,7 @@ def test_fields_of_a_listing_reach_the_import_file(site):
 
 def test_page_runs_as_written(site, tmp_path):
     reader = Reader(tmp_path, site.cluster.endpoints, {"garbagetruck-data/files": "root"})
-    output = reader.run(*(each for block in blocks("docs/scan.md") for each in block.commands))
+    output = reader.run(*(each for block in blocks("docs/guides/scan.md") for each in block.commands))
     assert "unexplained  1      -     photos/lost.jpg" in output
     assert "used.txt  lines   -       2      2        0        0        0" in output
     site.cluster.advance("8d")

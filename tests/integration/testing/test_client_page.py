@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/client.md, in their order."""
+"""Runs the code blocks of docs/guides/client.md, in their order."""
 
 import ast
 import asyncio
@@ -6,7 +6,7 @@ import asyncio
 import garbagetruck
 from tests.integration.cleanup.manual import ROOT, blocks
 
-PAGE = ROOT / "docs/client.md"
+PAGE = ROOT / "docs/guides/client.md"
 
 
 async def test_examples_clean_and_keep_as_documented(cluster, tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""Runs the tests that docs/testing.md and the README show."""
+"""Runs the tests that docs/guides/testing.md and the README show."""
 
 import inspect
 import re
@@ -17,6 +17,6 @@ def functions_of(page):
     return found
 
 
-@pytest.mark.parametrize("function", [*functions_of("docs/testing.md"), *functions_of("README.md")])
+@pytest.mark.parametrize("function", [*functions_of("docs/guides/testing.md"), *functions_of("README.md")])
 def test_documented_test_passes(function, request):
     function(*map(request.getfixturevalue, inspect.signature(function).parameters))

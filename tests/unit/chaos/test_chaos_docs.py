@@ -1,4 +1,4 @@
-"""docs/chaos.md says what the code has."""
+"""chaos/README.md says what the code has."""
 
 import re
 import runpy
@@ -6,7 +6,7 @@ import runpy
 from garbagetruck.chaos.scenarios import SCENARIOS
 from tests.architecture.checkout import ROOT
 
-PAGE = (ROOT / "docs/chaos.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "chaos/README.md").read_text(encoding="utf-8")
 
 
 def test_generated_lists_are_fresh():

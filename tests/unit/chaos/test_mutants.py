@@ -28,7 +28,7 @@ class TestTheTable:
         assert len(MUTANTS) >= MUTANTS_MIN
 
     def test_every_hazard_that_a_mutant_names_is_documented(self) -> None:
-        hazards = set(HAZARD_ROW.findall((ROOT / "docs/consensus.md").read_text(encoding="utf-8")))
+        hazards = set(HAZARD_ROW.findall((ROOT / "cluster/raft/README.md").read_text(encoding="utf-8")))
         guarded = {each for one in MUTANTS.values() for each in re.findall(r"hazard (\d+)", one.guard)}
         assert hazards, "the table of hazards was not found"
         assert guarded - hazards == set()

@@ -235,7 +235,7 @@ async def test_long_search_prints_progress(api, recorded, monkeypatch):
 
 
 async def test_docs_examples_match_output(api, recorded, capsys):
-    page = (Path(__file__).parents[3] / "docs" / "history.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/operations/history.md").read_text()
     line, shown = re.search(r"```console\n\$ garbagetruck (.*?)\n(.*?)```", page, re.DOTALL).groups()
     at, since, until, *gap = map(moment_ms, re.findall(r"20\d\d-\S+ [\d:+]+\d", shown))
     why = {"cause": "erased", "actor": "ann", "reason": "ticket 4711", "removed_bytes": 3 << 29}

@@ -176,7 +176,7 @@ async def test_damaged_note_fails_restore_but_not_purge(root, damage):
 
 
 async def test_docs_commands_work(root):
-    page = (Path(__file__).parents[3] / "docs/handlers/file.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/handlers/file.md").read_text()
     await throw_away(root, "2026/42.pdf", "invoices/1", "users/7/photo", "users/70")
     for line in re.findall(r"(?m)^\$ garbagetruck (trash .*)", page):
         ran = CliRunner().invoke(app, shlex.split(line.replace("/srv/documents", str(root))))

@@ -37,7 +37,7 @@ def run(line, **variables):
         ("namespace delete '' --yes", 2, "is empty"),
         ("cleanup now a --yes", 2, "--reason"),
         ("docs", 0, "retention"),
-        ("docs docs/cli.md#watch", 0, "# The command line"),
+        ("docs docs/reference/cli.md#watch", 0, "# The command line"),
         ("docs deploy", 0, "deploy/"),
         ("docs client/node", 0, "client/node/package.json"),
         ("docs s3", 4, "did you mean handlers/s3?"),

@@ -8,7 +8,7 @@ import pytest
 
 import garbagetruck
 
-PAGE = Path(__file__).parents[3] / "docs" / "client.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/client.md"
 
 
 @pytest.mark.parametrize("name", garbagetruck.__all__)

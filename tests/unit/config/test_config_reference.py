@@ -9,7 +9,7 @@ from garbagetruck.cli.listings import spool, text
 from garbagetruck.cluster.config.loading import leaves, load_settings
 from garbagetruck.cluster.config.reference import render_reference
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "configuration.md"
+DOCUMENT = Path(__file__).parents[3] / "docs/reference/configuration.md"
 
 
 def test_shown_defaults_are_valid_input(tmp_path: Path) -> None:

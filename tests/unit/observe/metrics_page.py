@@ -1,4 +1,4 @@
-"""`python -m tests.unit.observe.metrics_page` writes the tables of docs/metrics.md.
+"""`python -m tests.unit.observe.metrics_page` writes the tables of docs/reference/metrics.md.
 
 Names, types and meanings come from cluster/observe/metrics.py, and the alerts from deploy/prometheus/alerts.yml.
 """
@@ -12,7 +12,7 @@ from prometheus_client.metrics_core import Metric
 from tests.unit.observe.metered_node import World
 
 ROOT = Path(__file__).parents[3]
-TARGET = ROOT / "docs/metrics.md"
+TARGET = ROOT / "docs/reference/metrics.md"
 RULES = ROOT / "deploy/prometheus/alerts.yml"
 TABLE = re.compile(r"(<!-- generated: (\w+) -->\n)(?:\|.*\n)*")
 SUFFIXES = {"counter": "_total", "info": "_info"}

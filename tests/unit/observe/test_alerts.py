@@ -17,7 +17,7 @@ ALERTS = yaml.safe_load(RULES.read_bytes())["groups"][0]["rules"]
 BOARD = json.loads((ROOT / "deploy" / "grafana" / "garbagetruck.json").read_bytes())
 QUERIES = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
 EXPRESSIONS = " ".join(alert["expr"] for alert in ALERTS)
-MONITORING = (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8")
+MONITORING = (ROOT / "docs/operations/monitoring.md").read_text(encoding="utf-8")
 
 
 def test_rules_and_dashboard_use_existing_metrics():

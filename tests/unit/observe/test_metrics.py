@@ -14,7 +14,7 @@ from tests.unit.observe import metrics_page
 from tests.unit.observe.metered_node import World, exercise, names_of
 from tests.unit.observe.node import a_node
 
-PAGE = Path(__file__).parents[3] / "docs" / "metrics.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/metrics.md"
 FILE = CleanupSpec("file", (("path", "a"),), "file:/a")
 
 
