@@ -30,32 +30,37 @@ from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, note, say
 from garbagetruck.cli.root_help import ROOT_HELP
 
-COMMANDS = {
-    "up": "serve:up_app",
-    "serve": "serve:app",
-    "run": "run:app",
-    "status": "status:app",
-    "lease": "lease:app",
-    "session": "lease:session_app",
-    "resource": "resource:app",
-    "cleanup": "cleanup:app",
-    "handler": "handler:app",
-    "worker": "worker:app",
-    "trash": "trash:app",
-    "scan": "scan:app",
-    "namespace": "namespace:app",
-    "access": "access:app",
-    "member": "member:app",
-    "leader": "member:leader_app",
-    "snapshot": "snapshot:app",
-    "watch": "status:watch_app",
-    "bench": "bench:app",
-    "chaos": "chaos:app",
-    "config": "config:app",
-    "tls": "config:tls_app",
-    "docs": "docs:app",
+COMMAND_GROUPS = {
+    "Everyday commands": {
+        "up": "serve:up_app",
+        "run": "run:app",
+        "status": "status:app",
+        "resource": "resource:app",
+        "lease": "lease:app",
+        "cleanup": "cleanup:app",
+        "trash": "trash:app",
+        "scan": "scan:app",
+        "worker": "worker:app",
+        "watch": "status:watch_app",
+        "docs": "docs:app",
+        "version": "",  # declared below
+    },
+    "Commands for operators": {
+        "serve": "serve:app",
+        "config": "config:app",
+        "tls": "config:tls_app",
+        "access": "access:app",
+        "namespace": "namespace:app",
+        "handler": "handler:app",
+        "session": "lease:session_app",
+        "member": "member:app",
+        "leader": "member:leader_app",
+        "snapshot": "snapshot:app",
+    },
+    "Commands that test GarbageTruck itself": {"bench": "bench:app", "chaos": "chaos:app"},
 }
-"""The `Typer` that declares each command or group, in the order of the help."""
+"""The sections of the help, and the `Typer` that declares each command or group."""
+COMMANDS = {name: source for group in COMMAND_GROUPS.values() for name, source in group.items()}
 FOR_LINUX = {"up", "serve", "run", "trash", "bench", "chaos"}
 PLAIN: dict[str, Any] = {
     "pretty_exceptions_enable": False,
@@ -164,6 +169,13 @@ class Root(TyperGroup):
         return ROOT_HELP.rstrip()
 
     @override
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, COMMANDS))
+        for title, names in COMMAND_GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str()) for name in names])
+
+    @override
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Move shared flags behind the command, which declares them."""
         if args[:1] == ["help"]:
@@ -254,9 +266,9 @@ app = typer.Typer(
     epilog=examples_text(
         [
             "garbagetruck up",
-            "garbagetruck lease acquire a --ttl 30s --cleanup file:path=a.txt",
-            "garbagetruck resource explain a",
-            "garbagetruck docs cli",
+            "garbagetruck run -- python train.py",
+            "garbagetruck resource explain uploads/42",
+            "garbagetruck docs tutorial",
         ]
     )
     + "\n\n"

@@ -16,37 +16,41 @@ Options:
                         customize the installation.
   -h, --help            Show this message and exit.
 
-Commands:
+Everyday commands:
   up         Start a trial cluster on this machine.
-  serve      Run one node of a cluster.
   run        Run COMMAND with a temporary folder as its TMPDIR.
   status     Show the cluster at a glance, and what is held back.
-  lease      Acquire, renew, release and show leases.
-  session    Show and close sessions.
   resource   Show, explain, hold, forget and import resources.
+  lease      Acquire, renew, release and show leases.
   cleanup    Show, pause, retry and discard cleanups.
-  handler    Show handlers, and accept a moved store.
-  worker     Run a handler's cleanups on this machine.
   trash      List, restore and purge the files in a root's trash.
   scan       Report which things of a store nothing explains.
-  namespace  Create namespaces, and set their limits and retention.
-  access     Make tokens, check grants, and show your own.
-  member     List, add and remove the cluster's members.
-  leader     Show the leader, or transfer leadership.
-  snapshot   Back up the cluster, and restore it after a disaster.
+  worker     Run a handler's cleanups on this machine.
   watch      Print events as they happen, one a line.
-  bench      Measure a cluster.
-  chaos      Inject faults into test clusters, and check the invariants.
-  config     Check and show a node's configuration.
-  tls        Make and renew certificates of nodes, the API and clients.
   docs       Print a page of the manual, or list the pages.
   version    Print the version.
 
+Commands for operators:
+  serve      Run one node of a cluster.
+  config     Check and show a node's configuration.
+  tls        Make and renew certificates of nodes, the API and clients.
+  access     Make tokens, check grants, and show your own.
+  namespace  Create namespaces, and set their limits and retention.
+  handler    Show handlers, and accept a moved store.
+  session    Show and close sessions.
+  member     List, add and remove the cluster's members.
+  leader     Show the leader, or transfer leadership.
+  snapshot   Back up the cluster, and restore it after a disaster.
+
+Commands that test GarbageTruck itself:
+  bench      Measure a cluster.
+  chaos      Inject faults into test clusters, and check the invariants.
+
   Examples:
     garbagetruck up
-    garbagetruck lease acquire a --ttl 30s --cleanup file:path=a.txt
-    garbagetruck resource explain a
-    garbagetruck docs cli
+    garbagetruck run -- python train.py
+    garbagetruck resource explain uploads/42
+    garbagetruck docs tutorial
 
   Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as
   --endpoints, GARBAGETRUCK_LEASE_ACQUIRE_TTL for --ttl of `lease acquire`.

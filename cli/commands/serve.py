@@ -9,7 +9,7 @@ import typer
 
 from garbagetruck.cli.arguments.flags import duration, examples_text
 from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, check_grants_file, ensure_certificates, load
-from garbagetruck.cli.output.render import fail
+from garbagetruck.cli.output.render import fail, note
 
 app = typer.Typer()
 
@@ -58,7 +58,9 @@ READY_TIMEOUT_DEFAULT = "10m"
 
 Storage = Annotated[
     str,
-    typer.Option(help="Where backups go: postgres, or folder (DIR/storage). With directory or memory there are none."),
+    typer.Option(
+        metavar="none|folder|postgres", help="Where backups and the history go: nowhere, DIR/storage, or PostgreSQL."
+    ),
 ]
 BasePort = Annotated[
     int, typer.Option(help="Node i has its API on PORT+i, and also uses PORT+100+i, +200+i and +400+i. 0: free ports.")
@@ -100,7 +102,7 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     data_dir: Annotated[Path, typer.Option(help="Folder of the cluster.")] = Path("garbagetruck-data"),
     nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
     base_port: BasePort = 7_100,
-    storage: Storage = "directory",
+    storage: Storage = "none",
     postgres: Postgres = "",
     fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster. DIR/files stays.")] = False,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that exits.")] = False,
@@ -142,6 +144,8 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         access=access,
         tls=tls or bool(tls_client),
     )
+    if storage == "directory":
+        note("--storage directory is the same as none, and makes no backups; for those, say --storage folder")
     if grants is not None:
         check_grants_file(grants)
     if options.tls:

@@ -47,7 +47,9 @@ from garbagetruck.cluster.local.ports import (
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 
 TLS_FOLDER = "tls"
-STORAGES = ("directory", "memory", "postgres", "folder")
+STORAGES = ("none", "folder", "postgres")
+ALSO_NONE = ("directory", "memory")
+"""These values of `storage.kind` make no copies either, and `--storage` still takes them."""
 ACCESS_MODES = ("off", "observe", "enforce")
 EMBEDDED = "embedded"
 READY_MS_MAX = 600_000
@@ -136,7 +138,7 @@ class LocalCluster:
 
 def check(options: UpOptions) -> None:
     """Validate the options before anything is created. Raises `UpUsageError`."""
-    if options.storage not in STORAGES:
+    if options.storage not in STORAGES + ALSO_NONE:
         raise UpUsageError(f"--storage {options.storage} is not known; choose one of {', '.join(STORAGES)}")
     if options.postgres and options.storage != "postgres":
         raise UpUsageError(f"--postgres {EMBEDDED} or an address goes with --storage postgres")
@@ -295,7 +297,7 @@ def _config_of(
             ],
         },
         "node": {"id": node.id, "data_dir": str(node.data_dir)},
-        "storage": storage or {"kind": options.storage},
+        "storage": storage or {"kind": "directory" if options.storage == "none" else options.storage},
         "log": {"format": "json"},
         **handlers,
     }

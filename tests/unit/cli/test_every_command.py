@@ -7,7 +7,6 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
-from garbagetruck.cli.app import COMMANDS as DECLARED
 from garbagetruck.cli.app import app
 from garbagetruck.cli.arguments.flags import COMMON
 from tests.unit.cli.commands import COMMANDS
@@ -90,7 +89,8 @@ def options(name: str) -> dict[str, typer.core.TyperOption]:
 
 @pytest.mark.parametrize("group", sorted({name.rpartition(" ")[0] for name in COMMANDS}))
 def test_no_summary_is_cut(group: str) -> None:
-    shown = CliRunner().invoke(app, [*group.split(), "--help"], terminal_width=78).stdout.partition("Commands:")[2]
+    help_text = CliRunner().invoke(app, [*group.split(), "--help"], terminal_width=78).stdout
+    shown = re.split(r"[Cc]ommands:", help_text, maxsplit=1)[1]
     assert "..." not in shown
     assert max(map(len, shown.splitlines())) <= 80
     for name, command in COMMANDS.items():
@@ -113,9 +113,14 @@ def test_a_shell_completes_commands_flags_and_choices(typed: str, offered: str) 
     assert ran.stdout.split() == offered.split()
 
 
-def test_help_lists_commands_in_declared_order() -> None:
-    lines = CliRunner().invoke(app, ["--help"]).stdout.partition("Commands:")[2].partition("\n\n")[0].splitlines()
-    assert [line.split()[0] for line in lines if re.match(r"  \w", line)] == [*DECLARED, "version"]
+def test_help_lists_every_command_in_one_group() -> None:
+    groups = re.findall(r"(?m)^.*[Cc]ommands.*:\n((?:  \w.*\n)+)", CliRunner().invoke(app, ["--help"]).stdout)
+    everyday, operations, testing = ([line.split()[0] for line in lines.splitlines()] for lines in groups)
+    assert (everyday[:2], operations[0], testing) == (["up", "run"], "serve", ["bench", "chaos"])
+    assert sorted(everyday + operations + testing) == sorted({each.split()[0] for each in COMMANDS})
+
+
+def test_mistyped_command_gets_a_suggestion() -> None:
     assert "Did you mean 'lease'?" in CliRunner().invoke(app, ["leese"]).stderr
     assert "Did you mean 'acquire'?" in CliRunner().invoke(app, ["lease", "aquire"]).stderr
 

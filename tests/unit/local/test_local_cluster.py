@@ -16,6 +16,7 @@ from garbagetruck.cluster.local.layout import (
     UpError,
     UpOptions,
     announce,
+    check,
     check_ports,
     copy_handlers,
     exclusive,
@@ -138,10 +139,26 @@ def test_fresh_removes_nothing_in_foreign_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("storage", "kind", "has_folder"),
+    [
+        ("none", "directory", False),
+        ("directory", "directory", False),
+        ("memory", "memory", False),
+        ("folder", "directory", True),
+    ],
+)
+def test_only_the_storage_folder_makes_copies(tmp_path, storage, kind, has_folder):
+    options = UpOptions(data_dir=tmp_path, nodes=1, storage=storage)
+    check(options)
+    settings = load_settings(prepared(options).nodes[0].config, {}, {}).settings.storage
+    assert (settings.kind, settings.folder is not None) == (kind, has_folder)
+
+
+@pytest.mark.parametrize(
     ("change", "complaint"),
     [
         ({"postgres": "embedded"}, "goes with --storage postgres"),
-        ({"storage": "tape"}, "directory, memory, postgres"),
+        ({"storage": "tape"}, "none, folder, postgres"),
         ({"nodes": 0}, "--nodes 0"),
         ({"nodes": 16}, "--nodes 16"),
         ({"base_port": 0}, "--base-port 0"),
