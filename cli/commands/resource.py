@@ -1,6 +1,8 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
+import os
 from contextlib import suppress
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -254,7 +256,14 @@ def explain(invocation: Invocation, resource: Name) -> None:
 
     It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup.
     """
-    story = call(invocation, lambda truck: truck.resources.explain(resource))
+    try:
+        story = call(invocation, lambda truck: truck.resources.explain(resource))
+    except typer.Exit as ended:
+        path = Path(resource)
+        is_here = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
+        if ended.exit_code == Exit.NOT_FOUND and is_here:
+            note(f"A temporary thing is named after its absolute path: {os.path.realpath(path)}")
+        raise
     if invocation.output in {Output.TABLE, Output.WIDE}:
         invocation = about(invocation, resource, cleanups_in(story.resource))
         for line in story_lines(resource, story):

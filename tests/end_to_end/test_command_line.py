@@ -207,6 +207,13 @@ def test_a_resource_is_explained_previewed_and_forgotten(run: Line, cluster: Loc
     run("resource explain nothing", exits=Exit.NOT_FOUND)
 
 
+def test_explain_of_a_relative_path_names_the_absolute_one(run, cluster, monkeypatch):
+    monkeypatch.chdir(cluster.folder)
+    assert str(cluster.files.resolve() / "gone") in run("resource explain files/gone", exits=Exit.NOT_FOUND)[1]
+    for name in ("nothing", "uploads/42", str(cluster.files / "gone")):
+        assert "absolute" not in run("resource explain", name, exits=Exit.NOT_FOUND)[1]
+
+
 def test_a_folder_is_cleaned_with_its_content(run: Line, cluster: LocalCluster) -> None:
     (cluster.files / "job/deep").mkdir(parents=True)
     (cluster.files / "job/deep/a").touch()
