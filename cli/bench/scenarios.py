@@ -464,7 +464,7 @@ async def pages(subject: Subject, run: Run) -> list[Row]:
 async def copies(subject: Subject, run: Run) -> list[Row]:
     """Operations are the leases taken; percentiles cover the probe's calls while each node copies a snapshot.
 
-    Then every node is killed, and the commands of docs/operations/disaster-recovery.md restore the cluster from PostgreSQL alone.
+    Then every node is killed, and the manual's commands restore the cluster from PostgreSQL alone.
     """
     leases, filling = await _fill(subject, run)
     probe, processes, founder = Probe(), subject.processes, min(subject.nodes)

@@ -85,7 +85,7 @@ def bench(
 ) -> None:
     """Measure a cluster. By default it starts one of three nodes for each scenario, which is gone afterwards.
 
-    Progress and the machine's load go to standard error. `garbagetruck docs measurements` explains the figures.
+    Progress and the machine's load go to standard error. `garbagetruck docs bench` explains the figures.
     """
     names = choose([*(scenario or []), *(["growth"] if growth else [])], target, endpoints)
     if growth and find_spec("matplotlib") is None:
