@@ -12,47 +12,65 @@ from garbagetruck.cli.output.render import Column, fail, note, print_rows, say
 
 app = typer.Typer()
 
-NODE_CLIENT = "client/node"
-"""It is a part of the package itself, and not of its folder `share`."""
-
-
-def _root() -> Path:
-    """The folder that holds docs/, deploy/ and examples/: a part of the installed package, or the checkout."""
-    above = Path(__file__).resolve().parents[2]
-    return above / "share" if (above / "share").is_dir() else above
+PACKAGE = Path(__file__).resolve().parents[2]
+SHARE = PACKAGE / "share" if (PACKAGE / "share").is_dir() else PACKAGE
+"""The folder that holds docs/, deploy/ and examples/: a part of the installed package, or the checkout."""
+MANUAL = SHARE / "docs"
+PARTS = ("learn", "guides", "operations", "reference")
+BESIDE_THE_CODE = {
+    "demo": SHARE / "examples/upload_workflow/README.md",
+    "internals": PACKAGE / "cluster/README.md",
+    "consensus": PACKAGE / "cluster/raft/README.md",
+    "bench": PACKAGE / "cli/bench/README.md",
+    "chaos": PACKAGE / "chaos/README.md",
+}
 
 
 @app.command(
     "docs",
-    epilog=examples_text(["garbagetruck docs", "garbagetruck docs cli | less", "garbagetruck docs deploy --path"]),
+    epilog=examples_text(["garbagetruck docs", "garbagetruck docs tutorial", "garbagetruck docs deploy --path"]),
 )
 def docs(
     page: Annotated[str, typer.Argument(metavar="PAGE", help="A page, or a file of deploy/ or examples/.")] = "",
     path: Annotated[bool, typer.Option("--path", help="Print its path instead of its content.")] = False,
 ) -> None:
     """Print a page of the manual, or list the pages."""
-    root, name = _root(), page.partition("#")[0]
-    files = [*(root / "docs").glob("*.md"), *(root / "docs").glob("*/*.md")]
-    pages = {str(each.relative_to(root / "docs").with_suffix("")): each for each in files}
-    places = [root / name] if name.split("/")[0] in {"", "docs", "deploy", "examples", "README.md"} else []
-    if name.rstrip("/") == NODE_CLIENT:
-        places = [Path(__file__).resolve().parents[2] / name]
-    found = pages.get(name.removesuffix(".md")) or next(filter(Path.exists, places), None)
-    if found is None or not pages:
+    name = page.partition("#")[0]
+    pages = {
+        each.relative_to(MANUAL / part).with_suffix("").as_posix(): (each, part)
+        for part in PARTS
+        for each in sorted((MANUAL / part).rglob("*.md"))
+    }
+    if not pages:
+        fail("the manual is not installed", Exit.NOT_FOUND)
+    pages |= {each: (file, "code") for each, file in BESIDE_THE_CODE.items()}
+    short = name.removeprefix("docs/").removesuffix(".md")
+    found = pages[short][0] if short in pages else next(filter(Path.exists, _places(name)), None)
+    if found is None:
         near = [each for each in pages if each.endswith(f"/{name}")] or get_close_matches(name, pages, n=1)
         remedy = f"did you mean {near[0]}?" if near else "garbagetruck docs lists them"
-        fail(f"there is no page {page!r}; {remedy}" if pages else "the manual is not installed", Exit.NOT_FOUND)
+        fail(f"there is no page {page!r}; {remedy}", Exit.NOT_FOUND)
     if path:
         say(str(found))
     elif not name:
-        listed = sorted(each for each in pages if not each.startswith("decisions/"))
-        rows = [{"page": each, "title": _title(pages[each])} for each in listed]
-        print_rows(Output.TABLE, rows, (Column("PAGE"), Column("TITLE")), "page")
-        note("`garbagetruck docs PAGE` prints one. `docs deploy` and `docs examples` list files to start from.")
+        rows = [{"page": each, "title": _title(file), "part": part} for each, (file, part) in pages.items()]
+        print_rows(Output.TABLE, rows, (Column("PAGE"), Column("TITLE"), Column("PART")), "page")
+        note("Begin with `garbagetruck docs tutorial`. `docs deploy` and `docs examples` list files to start from.")
     elif found.is_dir():
         say("\n".join(sorted(f"{name.rstrip('/')}/{each.name}" for each in found.glob("[!_.]*"))))
     else:
         typer.echo(found.read_bytes(), nl=False)
+
+
+def _places(name: str) -> list[Path]:
+    """Where a file or folder may be, if its name is no page's."""
+    first = name.split("/", maxsplit=1)[0]
+    if name.rstrip("/") == "client/node":
+        return [PACKAGE / name]
+    if first in {"", "deploy", "examples", "README.md"}:
+        return [SHARE / name]
+    rest = name.removeprefix("docs").lstrip("/") if first == "docs" else name
+    return [MANUAL / part / f"{rest}{suffix}" for suffix in ("", ".md") for part in ("", *PARTS)]
 
 
 def _title(page: Path) -> str:
