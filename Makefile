@@ -81,10 +81,9 @@ proto: $(DEVELOPMENT) ## generate the API's Python code, and the reasons in docs
 	$(BIN)/python tools/generate_proto.py
 	$(BIN)/python tools/generate_errors.py
 
-reference: $(DEVELOPMENT) ## generate the manual's tables of commands, settings, errors, metrics and chaos
+reference: $(DEVELOPMENT) ## generate the manual's tables of commands, settings, errors and metrics
 	$(BIN)/python tools/generate_reference.py
 	$(BIN)/python tools/generate_errors.py
-	$(BIN)/python tools/generate_chaos_lists.py
 	$(BIN)/python -m tests.unit.observe.metrics_page
 
 proto-lint: $(DEVELOPMENT) $(PROGRAMS) ## format and lint of the API, and that it breaks no release

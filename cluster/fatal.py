@@ -32,7 +32,7 @@ class EntryNotApplied(Exception):
         self.skip = SkippedEntry(index, crc32(payload))
         super().__init__(
             f"entry {index} of the log cannot be applied: {type(error).__name__}: {error}. The node exits. If every"
-            f" node exits there at each start, read cluster/raft/README.md, then set on all of them"
+            f" node exits there at each start, read docs/operations/node-failures.md, then set on all of them"
             f' node.skip_entries = ["{self.skip}"]'
         )
 
@@ -55,7 +55,8 @@ class CopyServed(Exception):
     def __init__(self, seen: str) -> None:
         super().__init__(
             f"a copy of this node's folder is served, too: {seen}. Neither knows the other's votes. Stop both, and"
-            " delete the copy; then take this node out of the cluster, and add a new one with an empty folder (docs/operations/membership.md)"
+            " delete the copy; then take this node out of the cluster, and add a new one with an empty folder"
+            " (docs/operations/membership.md)"
         )
 
 

@@ -29,7 +29,7 @@ def reasons_by_code() -> dict[str, set[str]]:
 
 def row(reason: str, comment: str) -> str:
     text = " ".join(comment.replace("//", "").split())
-    meaning, remedy = re.sub(r"docs/([\w-]+)\.md", r"[\1](\1.md)", text).split(" Remedy: ")
+    meaning, remedy = re.sub(r"docs/(\w+/([\w-]+)\.md)", r"[\2](../\1)", text).split(" Remedy: ")
     return f"| `{reason}` | {meaning} | {remedy} |\n"
 
 

@@ -3,22 +3,21 @@
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, get_type_hints
 
 import typer
 from typer.core import TyperGroup, TyperOption
 
-from garbagetruck.cli.app import app
-from garbagetruck.cli.arguments.flags import COMMON, Invocation
+from garbagetruck.cli.app import COMMAND_GROUPS, app, summary_of
+from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cluster.config.reference import render_reference
 
 ROOT = Path(__file__).parent.parent
 HELP_WIDTH = 78
 """What typer takes of a terminal with 80 columns or more."""
 PAGE_WIDTH = 120
-REPEATED_FLAGS_MIN = 3
 SHARED = {
     name: hint.__metadata__[0].help
     for name, hint in get_type_hints(Invocation, include_extras=True).items()
@@ -45,9 +44,8 @@ def cli_page() -> str:
     page = (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8")
     commands = dict(_commands(typer.main.get_command(app), ""))
     parts = {
-        "index": _index(commands),
+        "commands": "\n\n".join(_groups(commands)),
         "shared flags": "\n".join(map(_line, _shared_flags(commands))),
-        "commands": "\n\n".join(_sections(commands, page)),
     }
     return re.sub(
         r"(?s)(<!-- generated: ([a-z ]+) -->\n).*?(<!-- end -->)", lambda at: f"{at[1]}{parts[at[2]]}\n{at[3]}", page
@@ -62,15 +60,6 @@ def _commands(command: Any, name: str) -> Iterator[tuple[str, Any]]:
         yield name, command
 
 
-def _index(commands: Iterable[str]) -> str:
-    groups: dict[str, list[str]] = {}
-    for name in commands:
-        group, _, word = name.rpartition(" ")
-        groups.setdefault(group, []).append(_link(name, word))
-    rows = (f"| {group and f'`{group}`'} | {' · '.join(links)} |" for group, links in groups.items())
-    return "\n".join(["| group | commands |", "|---|---|", *rows])
-
-
 def _is_shared(parameter: Any) -> bool:
     return bool(SHARED.get(parameter.name) == parameter.help)
 
@@ -80,30 +69,19 @@ def _shared_flags(commands: Mapping[str, Any]) -> list[Any]:
     return [next(each for each in found if each.name == name) for name in SHARED]
 
 
-def _sections(commands: Mapping[str, Any], page: str) -> Iterator[str]:
-    """A command that repeats several flags of an earlier one refers to that."""
-    described: dict[str, str] = {}
-    for name, command in commands.items():
-        flags = [each for each in command.params if isinstance(each, TyperOption) and not _is_shared(each)]
-        by_source: dict[str, list[Any]] = {}
-        for each in flags:
-            by_source.setdefault(described.get(_line(each), ""), []).append(each)
-        repeated = {source: same for source, same in by_source.items() if source and len(same) >= REPEATED_FLAGS_MIN}
-        lines = [line for line in map(_line, flags) if described.get(line) not in repeated]
-        described |= dict.fromkeys(lines, name)
-        lines += [_wrapped(f"- As for {_link(at, f'`{at}`')}: {_names(same)}.", "  ") for at, same in repeated.items()]
-        if shared := [each for each in command.params if _is_shared(each) and each.name not in COMMON]:
-            lines.append(f"- Shared: {_names(shared)}.")
-        more = f" {_link(f'more on {name}', 'More')}." if f"\n### More on `{name}`\n" in page else ""
-        yield "\n\n".join(filter(None, [f"### {name}", _description(name, command, more), "\n".join(lines)]))
+def _groups(commands: Mapping[str, Any]) -> Iterator[str]:
+    for title, names in COMMAND_GROUPS.items():
+        yield f"### {title}"
+        yield "\n".join(_entry(name, command) for name, command in commands.items() if name.split()[0] in names)
 
 
-def _description(name: str, command: Any, more: str) -> str:
+def _entry(name: str, command: Any) -> str:
+    """The usage, the summary, and the names of the other flags, which `--help` describes."""
     arguments = [_argument(each) for each in command.params if not isinstance(each, TyperOption)]
-    required = [_flag(each) for each in command.params if isinstance(each, TyperOption) and each.required]
-    usage = " ".join([name, *arguments[:1], *required, *arguments[1:]])
-    text = f"`{usage}`: {_markdown(command.help)}{more}".replace("\n\n", " ", 1)
-    return "\n\n".join(map(_wrapped, text.split("\n\n")))
+    flags = [each for each in command.params if isinstance(each, TyperOption) and not _is_shared(each)]
+    usage = " ".join([name, *arguments[:1], *(_flag(each) for each in flags if each.required), *arguments[1:]])
+    others = (f"`{'/'.join([each.opts[0], *each.secondary_opts])}`" for each in flags if not each.required)
+    return _wrapped(f"- `{usage}`: {_markdown(summary_of(command.help))} {' '.join(others)}", "  ")
 
 
 def _argument(parameter: Any) -> str:
@@ -123,14 +101,6 @@ def _flag(parameter: Any) -> str:
 def _line(flag: Any) -> str:
     default = f" Default: `{flag.default}`." if flag.default and flag.show_default and not flag.is_flag else ""
     return _wrapped(f"- `{_flag(flag)}`: {_markdown(flag.help)}{default}", "  ")
-
-
-def _names(flags: Iterable[Any]) -> str:
-    return ", ".join(f"`{each.opts[0]}`" for each in flags)
-
-
-def _link(heading: str, text: str) -> str:
-    return f"[{text}](#{heading.replace(' ', '-')})"
 
 
 def _wrapped(text: str, indent: str = "") -> str:

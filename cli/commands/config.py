@@ -23,7 +23,7 @@ ConfigFile = Annotated[
 ]
 
 TAKES_SETTINGS = {"allow_extra_args": True, "ignore_unknown_options": True}
-"""For commands that take every setting of docs/reference/configuration.md as a flag, too: there are too many to declare."""
+"""For commands that take every setting of a node as a flag, too: there are too many to declare."""
 
 EXAMPLE = """\
 # A node of a cluster of three. The members are the same in the files of all nodes; node.id and node.data_dir are not.

@@ -1,4 +1,4 @@
-"""Reads the listings that people have, for `scan` and `resource import`. docs/reference/listings.md describes the formats.
+"""Reads the listings that people have, for `scan` and `resource import`. See docs/reference/listings.md.
 
 A misread reference makes a used file look like garbage. So a file that can be read in two ways is refused, with the
 flag that decides it.

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from garbagetruck.base import wording
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_ask
 
-TO_ERASE = "`garbagetruck docs retention` shows how to erase what was kept."
+TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
 """For a message about many resources."""
 ERASING = "To erase what was kept, run `lease acquire --unkeep`."
 """For a message about one resource, which `completed` fills in."""

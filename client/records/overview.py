@@ -174,7 +174,7 @@ class NodeStatus:
     digest: bytes
     clock_ms: int
     feature_level: int
-    """The highest level it can read (cluster/raft/README.md); 0 until it has reported one."""
+    """The highest level it can read (docs/operations/upgrading.md); 0 until it has reported one."""
     access: AccessStatus | None = None
     storage_low: bool = False
     memory_low: bool = False

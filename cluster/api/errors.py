@@ -1,7 +1,7 @@
 """Station 9 of a write: every refusal and error gets its gRPC status here.
 
 The tables give each a gRPC code and a published reason (`garbagetruck.v1.ErrorReason`). `CallError` packs them with
-their details as `google.rpc` messages. A test compares the tables with the enum; docs/reference/errors.md is made from both.
+their details as `google.rpc` messages. A test compares the tables with the enum; the manual's list is made from both.
 
 Invariants:
 - A refusal changed nothing, and says why.

@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+import re
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from functools import cache
@@ -26,23 +27,18 @@ $ garbagetruck config check --config n1.toml
 $ garbagetruck config show --config n1.toml --origin   # every value, and where it came from
 ```
 
-Only `cluster.id`, `cluster.members`, `node.id` and `node.data_dir` are required. [Production](production.md) starts
-three nodes with such files. `config check` lists every problem at once. It connects to the storage, the handlers'
-systems and the other members, and changes nothing.
+Only `cluster.id`, `cluster.members`, `node.id` and `node.data_dir` are required. `config check` lists every problem at
+once. It connects to the storage, the handlers' systems and the other members, and changes nothing.
 
-A flag overrides a variable, and a variable overrides the file:
-
-| in the file | as a variable | as a flag |
-|---|---|---|
-| `heartbeat = "50ms"` under `[raft]` | `GARBAGETRUCK_RAFT_HEARTBEAT=50ms` | `--raft-heartbeat 50ms` |
+A flag overrides a variable, and a variable overrides the file. `heartbeat = "50ms"` under `[raft]` is also
+`GARBAGETRUCK_RAFT_HEARTBEAT=50ms`, and `--raft-heartbeat 50ms`.
 
 - Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`. In a variable or flag, write lists and tables as JSON.
 - A relative path in the tables below starts at the file's folder. Give the paths in a handler's table in full.
 - Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. No output or log shows it.
-- A running node takes changed [handlers](handlers.md#changing-handlers), grants and certificates. Any other change
-  needs a restart, and the node logs `settings_not_taken`.
-- Quotas, brakes and retries are stored in the cluster. Change them with `garbagetruck namespace set` and
-  `garbagetruck namespace limits`.
+- A running node takes changed handlers, grants and certificates. Any other change needs a restart, and the node logs
+  `settings_not_taken`.
+- Quotas, graces, brakes and retries belong to [namespaces](../operations/namespaces.md).
 """
 
 _FILES = f"""\
@@ -75,15 +71,21 @@ def _sections() -> Iterator[str]:
     for name, its_leaves in groupby(leaves(), lambda leaf: leaf.path[0]):
         yield f"## `{name}`\n"
         if name in _SECTIONS:
-            yield f"{_SECTIONS[name].__doc__}\n"
-        yield "| key | takes | default | bounds | meaning |\n|---|---|---|---|---|"
+            yield f"{_markdown(_SECTIONS[name].__doc__ or '')}\n"
+        yield "| key | takes | default | meaning |\n|---|---|---|---|"
         for leaf in its_leaves:
-            yield f"| `{leaf.key}` | {leaf.kind.takes} | {_default(leaf)} | {leaf.kind.bounds} | {_meaning(leaf)} |"
+            takes = ": ".join(filter(None, [leaf.kind.takes, leaf.kind.bounds]))
+            yield f"| `{leaf.key}` | {takes} | {_default(leaf)} | {_meaning(leaf)} |"
         yield ""
 
 
 def _meaning(leaf: Leaf) -> str:
-    return " ".join(_field_docstrings(_SECTIONS.get(leaf.path[0], NodeSettings))[leaf.path[-1]].split())
+    return _markdown(_field_docstrings(_SECTIONS.get(leaf.path[0], NodeSettings))[leaf.path[-1]])
+
+
+def _markdown(docstring: str) -> str:
+    """One line, in which the paths of pages are links."""
+    return re.sub(r"docs/(\w+/([\w-]+)\.md)", r"[\2](../\1)", " ".join(docstring.split()))
 
 
 @cache

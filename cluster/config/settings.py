@@ -106,15 +106,15 @@ class ClusterSection:
     """The cluster's name. It never changes: a node refuses data folders and peers with another one."""
     incarnation: Annotated[int, whole(1, INCARNATION_MAX)] = 1
     """The incarnation that a node with an empty folder joins: 1, or the number that the last restore reported
-    (docs/operations/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier incarnation is
-    refused."""
+    (docs/operations/disaster-recovery.md). Afterwards the folder's number counts, and a folder of an earlier
+    incarnation is refused."""
     initial_grace_ms_min: Annotated[int, duration(_GRACE_MS, GRACE_MS_MAX)] = _GRACE_MS
     """The `--grace-min` of the namespace `default` in a new cluster. It counts only at the founding; afterwards only
     `garbagetruck namespace set` changes the grace. Other namespaces do not inherit it."""
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
-    to found or join the cluster. Afterwards the cluster's records count (docs/operations/membership.md), and only this node's own
-    entry is read."""
+    to found or join the cluster. Afterwards the cluster's records count (docs/operations/membership.md), and only this
+    node's own entry is read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,7 +147,7 @@ class NodeSection:
     docs/operations/upgrading.md."""
     skip_entries: Annotated[tuple[SkippedEntry, ...], SKIPPED_ENTRIES] = ()
     """Log entries that crash every node. They are not applied, and an event records that. The last line of a crashed
-    node gives the text to use. It must be the same on all nodes; see cluster/raft/README.md."""
+    node gives the text to use. It must be the same on all nodes; see docs/operations/node-failures.md."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,7 +285,7 @@ class ApiSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiTlsSection:
-    """TLS for the API, on ports beside the plaintext one (docs/operations/security.md). Changed files need no restart."""
+    """TLS for the API, on further ports (docs/operations/security.md). Changed files need no restart."""
 
     listen: Annotated[Address | None, ADDRESS] = None
     """Where the API listens with TLS, for callers with a token."""

@@ -159,7 +159,7 @@ class Machine(Queries):
         )
 
     def skip(self, index: int, checksum: int) -> Applied:
-        """Skip the entry at `index` with this CRC32, by order of an operator (see cluster/raft/README.md).
+        """Skip the entry at `index` with this CRC32, by order of an operator (see docs/operations/node-failures.md).
 
         Nothing of it is applied, not even its stamp. The state records the skip.
         """

@@ -199,7 +199,8 @@ class MajorityWatch:
             what_to_do=(
                 f"start the others with their own data folders: {needed} nodes must be up. Only if so many of their disks"
                 f" are lost that this is impossible: stop this node, and see `garbagetruck snapshot restore --from"
-                f" {self._data_dir}` (docs/operations/disaster-recovery.md). Never bootstrap them: that would be another cluster"
+                f" {self._data_dir}` (docs/operations/disaster-recovery.md). Never bootstrap them:"
+                " that would be another cluster"
             ),
         )
 

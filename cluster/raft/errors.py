@@ -132,7 +132,8 @@ class FoundedTwice(RaftError):
             "one that was lost with its votes and entries. The node exits, because it might "
             "begin a second history under the name of the first. Never bootstrap a node again: remove it "
             f"(`garbagetruck member remove {node_id}`), add it again (`garbagetruck member add {node_id}`), and start it with "
-            "--join and an empty folder. Where a majority of the disks is gone, see docs/operations/disaster-recovery.md"
+            "--join and an empty folder. Where a majority of the disks is gone, see "
+            "docs/operations/disaster-recovery.md"
         )
         self.by = by
 

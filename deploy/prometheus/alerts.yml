@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: >-
-            Start it with its own data folder. If that is lost, docs/operations/membership.md says how to replace the node.
+            Start it with its own data folder. If that is lost, replace the node (docs/operations/membership.md).
       # Service discovery drops the target of a pod that is gone, so only the other nodes know that it is missing.
       - alert: GarbageTruckNodeMissing
         expr: >-
@@ -113,7 +113,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nodes of {{ $labels.job }} do not agree on the state, and clean nothing"
-          description: cluster/raft/README.md, "Digests", says what to do before you resume cleanups.
+          description: docs/operations/node-failures.md says what to do before you resume cleanups.
       - alert: GarbageTruckOrphansNotReclaimed
         expr: max by (job) (garbagetruck_oldest_overdue_cleanup_seconds) > 300
         for: 5m
@@ -133,7 +133,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Most holders of {{ $labels.job }} went silent; their resources are not cleaned"
-          description: If their network is cut, wait. If they are gone for good, release the brake (docs/operations/brakes.md).
+          description: >-
+            If their network is cut, wait. If they are gone for good, release the brake (docs/operations/brakes.md).
       - alert: GarbageTruckBrakeEngaged
         expr: max by (job) (garbagetruck_brakes_engaged) > 0
         for: 5m
@@ -214,7 +215,8 @@ groups:
           summary: "Cleanups of {{ $labels.handler }} in {{ $labels.job }} wait for {{ $value }} hosts without a worker"
           description: >-
             `garbagetruck handler list` names the hosts; start their workers. The cleanups of a host that is gone for
-            good become dead letters after the handler's `absent_max`; give them up then (docs/operations/stuck-cleanups.md).
+            good become dead letters after the handler's `absent_max`; give them up then
+            (docs/operations/stuck-cleanups.md).
       - alert: GarbageTruckDiskAlmostFull
         expr: garbagetruck_storage_low == 1
         labels: {severity: critical}
@@ -336,7 +338,8 @@ groups:
           summary: "{{ $labels.job }} does not remember keeps: a job that is retried can get a kept thing deleted"
           description: >-
             Once every program that erases kept things uses `unkeep`, run
-            `garbagetruck namespace limits --keeps-mib-max 64` (docs/operations/upgrading.md). If you chose 0, remove this rule.
+            `garbagetruck namespace limits --keeps-mib-max 64` (docs/operations/upgrading.md). If you chose 0, remove
+            this rule.
       - alert: GarbageTruckOrphansContainKeeps
         expr: max by (job) (garbagetruck_cleanups_containing_keeps) > 0
         for: 30m
@@ -384,7 +387,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Clients cannot connect to {{ $labels.instance }}: its API certificate is not valid now"
-          description: "Cluster time stands still while it leads. Replace it; no restart is needed (docs/operations/security.md)."
+          description: >-
+            Cluster time stands still while it leads. Replace it; no restart is needed (docs/operations/security.md).
       - alert: GarbageTruckCertificateFilesInvalid
         expr: garbagetruck_api_tls_invalid == 1
         for: 5m

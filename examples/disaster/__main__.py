@@ -1,6 +1,6 @@
 """`python -m examples.disaster` kills three nodes under load, deletes their disks, and restores the cluster.
 
-It runs the commands of docs/operations/disaster-recovery.md, and prints one JSON object for each run. With `--runs`, a last line
+It runs the manual's commands for a restore, and prints one JSON object for each run. With `--runs`, a last line
 gives the median and the worst loss. The exit code is 0 if at most the last second of leases was lost, no file was
 deleted, and every session continued by itself. It leaves no process and no folder behind.
 """

@@ -3,7 +3,7 @@
 Invariants:
 
 - UTF-8, UTF-16 and UTF-32 are read alike, with or without a byte order mark.
-- Time and memory are bounded by the limits below, which docs/reference/configuration.md states. Only a pipe's writer can delay.
+- Time and memory are bounded by the limits below, which the manual states. Only a pipe's writer can delay.
 - No error quotes the content, which may be a secret.
 
 Every function blocks. Every command imports this module, so it imports its parsers on first use.

@@ -273,7 +273,8 @@ class Schema:
         if await session.value("server_is_read_only"):
             raise StorageMisconfigured("the server is a standby, or read-only for this role; name the primary")
         if lacking := await session.value("schema_privileges_lacking", name, TABLES):
-            raise StorageMisconfigured(f"the role lacks {lacking} in schema {name}; grant it (docs/operations/storage.md)")
+            problem = f"the role lacks {lacking} in schema {name}"
+            raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")
         found = await self._version(session)
         if found >= KNOWN_VERSION or not self._settings.migrate:
             _require_known(found)

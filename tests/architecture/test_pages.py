@@ -1,4 +1,4 @@
-"""The pages name only what exists, and the README names every page and library."""
+"""The pages name only what exists, the manual lists every page, and every library has its reason."""
 
 import re
 
@@ -32,19 +32,21 @@ def test_every_link_leads_to_a_file_and_its_heading():
 
 def test_every_python_file_that_a_page_names_exists():
     paths = "".join(f"/{path}\n" for path in committed_paths())
-    named = [(page, name) for page in pages() for name in re.findall(r"[` ]([\w/]+\.py)`", prose(page))]
+    texts = {page: re.sub(r"[Ss]ave\s+th\w+\s+as\s[^:]*", "", prose(page)) for page in pages()}  # the reader's files
+    named = [(page, name) for page, text in texts.items() for name in re.findall(r"[` ]([\w/]+\.py)`", text)]
     missing = [f"{page.relative_to(ROOT)}: {name}" for page, name in named if f"/{name}\n" not in paths]
     assert named
     assert not missing, "\n".join(missing)
 
 
-def test_the_readme_lists_every_page_and_library():
-    readme, project = prose(ROOT / "README.md"), project_table()["project"]
-    manual = [
-        str(page.relative_to(ROOT))
-        for page in pages()
-        if page.parent.parent == ROOT / "docs" or page.parent == ROOT / "docs"
-    ]
-    assert [page for page in manual if "decisions" not in page and f"]({page})" not in readme] == []
+def test_the_manual_lists_every_page():
+    index = prose(ROOT / "docs/README.md")
+    manual = [each.relative_to(ROOT / "docs") for each in pages() if each.is_relative_to(ROOT / "docs")]
+    unlisted = {each.parts[0] for each in manual if f"]({each})" not in index}
+    assert unlisted == {"README.md", "decisions", "examples"}
+
+
+def test_every_library_is_in_the_table():
+    table, project = prose(ROOT / "CONTRIBUTING.md"), project_table()["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    assert [line for group in groups for line in group if Requirement(line).name not in readme] == []
+    assert [line for group in groups for line in group if Requirement(line).name not in table] == []

@@ -15,7 +15,14 @@ from tests.deploy.files import DEPLOY, session_program, unit
 
 def test_every_deployment_names_the_current_version():
     version = re.compile(r'(?:garbagetruck:|garbagetruck_cluster-|[Vv]ersion[:=] ?"?)(\d+\.\d+\.\d+)')
-    places = ("deploy/image", "deploy/compose", "deploy/helm", "deploy/sidecar", "docs/deploy", "docs/install")
+    places = (
+        "deploy/image",
+        "deploy/compose",
+        "deploy/helm",
+        "deploy/sidecar",
+        "docs/operations/deploy",
+        "docs/learn/install",
+    )
     texts = (text for path, text in committed_texts() if str(path).startswith(places))
     assert set(version.findall("".join(texts))) == {__version__}
 
@@ -41,9 +48,9 @@ def test_node_configs_are_valid_and_safe(folder):
 
 
 @pytest.mark.parametrize("page", ["production.md", "deploy/compose.md", "deploy/helm.md"])
-def test_the_grant_allows_the_holder_of_the_readme(page):
+def test_the_grant_allows_the_holder_of_the_guide(page):
     (grants,) = re.findall(
-        r"cat > grants.toml <<EOF\n(.*?)^EOF", (ROOT / "docs" / page).read_text(), re.DOTALL | re.MULTILINE
+        r"cat > grants.toml <<EOF\n(.*?)^EOF", (ROOT / "docs/operations" / page).read_text(), re.DOTALL | re.MULTILINE
     )
     patterns = tomllib.loads(grants)["app"].get("holders", [])
     holders = re.findall(r'holder="(.*?)"', session_program())

@@ -69,7 +69,7 @@ def assert_session_program_runs(site):
 def test_machine_lifecycle_works_as_documented(machines):
     site = machines
     assert_session_program_runs(site)
-    site.follow("The grace")
+    site.follow("The grace", page="docs/operations/namespaces.md")
     assert grace_ms(site, "billing") == 900_000
     (site.desk / "scratch").mkdir()
     (made,) = re.findall(rf"(?m)^{site.desk}/scratch/.*", site.follow("Scratch data"))
@@ -87,7 +87,7 @@ def test_machine_lifecycle_works_as_documented(machines):
             site.follow("Replace a machine")
         site.follow("", page=MEMBERS)
         site.follow("Stopping a node", page=MEMBERS)
-    assert "timer-0" in site.follow("Undo")
+    assert "timer-0" in site.type("garbagetruck trash list --root /srv/uploads --since 2h", "n1")
     assert (site.stopped, site.unread()) == (["n1", "n2", "n3", "n1"], {"Prepare each machine"})
     site.follow("Removing a node", page=MEMBERS)
     assert str(site.processes["n5"].wait(60)) in unit()["RestartPreventExitStatus"].split()

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/reference/cli.md, and a tour of the other commands, on a cluster of three nodes."""
+"""Runs the manual's examples of the command line, and a tour of the other commands, on a cluster of three nodes."""
 
 import json
 import re
@@ -16,7 +16,8 @@ from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.prepared import prepare
 
-BLOCKS = [*blocks("docs/reference/cli.md"), *blocks("docs/reference/listings.md"), *blocks("tests/end_to_end/command_line_tour.md")]
+PAGES = ("docs/reference/cli.md", "docs/reference/listings.md", "docs/guides/scripts.md")
+BLOCKS = [each for page in (*PAGES, "tests/end_to_end/command_line_tour.md") for each in blocks(page)]
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 SLOW = ("chaos", "lease exec", "leader transfer")
 """Sections whose examples start many processes, or an election."""
@@ -61,10 +62,11 @@ def test_examples_exit_with_documented_codes(block, reader):
     reader.run(*block.commands)
 
 
-# -- The JSON of docs/reference/cli.md -------------------------------------------------------------------------------------------
+# -- The JSON of docs/reference/json.md --------------------------------------------------------------------------------
 
 SHAPE = re.compile(r"<!-- shape: ([a-z ]+) -->\n```json\n(.*?)```", re.DOTALL)
-SHAPES = {name: json.loads(text) for name, text in SHAPE.findall((ROOT / "docs/reference/cli.md").read_text(encoding="utf-8"))}
+SHAPES = {name: json.loads(text) for name, text in SHAPE.findall((ROOT / "docs/reference/json.md").read_text())}
+assert SHAPES
 
 
 def keys(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The protocol of docs/reference/handlers/sql.md on three nodes, PostgreSQL and MinIO, with killed and repeated jobs."""
+"""The protocol of docs/guides/confirm.md on three nodes, PostgreSQL and MinIO, with killed and repeated jobs."""
 
 import asyncio
 import json

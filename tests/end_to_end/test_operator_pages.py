@@ -1,4 +1,4 @@
-"""The commands of docs/operations/brakes.md and docs/operations/stuck-cleanups.md work on a cluster that has those troubles."""
+"""The commands of the pages on brakes and on stuck cleanups work on a cluster that has those troubles."""
 
 import json
 
@@ -55,7 +55,9 @@ def lose_holders(reader, namespaces, obstacle):
 
 
 def test_brake_and_breaker_commands_work(reader):
-    release, adjust, (adjust_fleet, release_fleet), close = (each.commands for each in blocks("docs/operations/brakes.md"))
+    release, adjust, (adjust_fleet, release_fleet), close = (
+        each.commands for each in blocks("docs/operations/brakes.md")
+    )
     lose_holders(reader, ["default"] * 3, "brake")
     assert "r2" in reader.run(*release)
     until(lambda: not listed(reader))

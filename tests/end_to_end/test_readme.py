@@ -1,24 +1,19 @@
-"""Runs the README's examples on three nodes."""
-
-import re
-from pathlib import Path
+"""Runs the README's example on three nodes, with a TTL that is quicker to wait for."""
 
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.pages import Reader, blocks
-from tests.support.waiting import until
+from tests.cluster_fixtures import pages
+from tests.integration.cleanup.manual import blocks
 
 
-def test_both_examples_make_a_file_that_disappears(shared, tmp_path):
-    (block,) = blocks("README.md", skip=["make "])
-    create, watch, explain = block.commands
-    program, *_ = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    reader = Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme")
-    reader.replace |= {"--ttl 10s": "--ttl 1s"}
+def test_file_of_the_killed_program_goes(shared, tmp_path):
+    (program,) = blocks(ROOT / "README.md", "python")
+    (block,) = pages.blocks("README.md", skip=["make "])
+    (tmp_path / "crash.py").write_text(program.replace("temp_file(", 'temp_file(ttl="1s", '))
+    reader = pages.Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme", LC_ALL="C.UTF-8")
+    # The pause lets even a slow machine see the file.
+    reader.replace |= {"sleep 2": "garbagetruck cleanup resume --yes > /dev/null; sleep 0.2"}
 
-    # The pause lets even a slow machine see the files.
-    reader.run("garbagetruck namespace set", "garbagetruck cleanup pause", create)
-    files = [shared.files / "hello.txt", Path(reader.run(f"python <<'END'\n{program}END").strip())]
-    assert all(each.exists() for each in files)
-    reader.run("garbagetruck cleanup resume", watch)
-    until(lambda: not any(each.exists() for each in files))
-    until(lambda: "deleted" in reader.run(explain))
+    reader.run("garbagetruck namespace set", "garbagetruck cleanup pause")
+    output = reader.run(*block.commands)
+    (file,) = {line for line in output.splitlines() if line.startswith(str(shared.files))}
+    assert output.endswith(f"ls: cannot access '{file}': No such file or directory\n")

@@ -1,4 +1,4 @@
-"""Files that were deleted by mistake come back: as docs/operations/undo.md says, and after a kill amid the deletions."""
+"""Files that were deleted by mistake come back: as the manual says, and after a kill amid the deletions."""
 
 import asyncio
 import json

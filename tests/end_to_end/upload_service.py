@@ -1,4 +1,4 @@
-"""A process that runs deliveries of the upload job of docs/reference/handlers/sql.md, and then dies by SIGKILL.
+"""A process that runs deliveries of the upload job of docs/guides/confirm.md, and then dies by SIGKILL.
 
 It reads its plan as JSON from stdin, and prints each event as a line of JSON. A delivery that reaches the step at which
 it is to die waits there for the others.
@@ -20,7 +20,7 @@ from yarl import URL
 import garbagetruck
 from tests.integration.cleanup.manual import ROOT, blocks
 
-PAGE = ROOT / "docs/reference/handlers/sql.md"
+PAGE = ROOT / "docs/guides/confirm.md"
 STEPS = ("acquire", "insert", "renew", "write", "confirm", "release")
 TTL_S = 3.0
 GRACE_S = 2.0

@@ -95,7 +95,7 @@ TRIED_BY = {
     "An operator can end": "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses",
     "The memory of keeps is bounded": "keep_size_estimate_matches_memory_use",
     "Beyond that it forgets": "full_table_evicts_from_largest_namespace",
-    "`status` warns if it will": "status_warns_as_keep_budget_fills",
+    "`status` warns in time": "status_warns_as_keep_budget_fills",
     "Some clusters remember no keeps": "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level",
     "A keep covers exactly": "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept",
     "A file within a kept folder": "i14_kept_folder_keeps_its_empty_folders",

@@ -205,7 +205,7 @@ class Episodes:
     # -- The restore. It bites if the backup lacks something that programs wrote ---------------------------------------
 
     async def restore(self) -> bool:
-        """Lose all disks some time after the backup, and follow docs/operations/disaster-recovery.md, but repeat no keeps."""
+        """Lose all disks some time after the backup, and restore as the manual says, but repeat no keeps."""
         self._kinds.remove(RESTORE)
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
         with _changed(self._backup, "stops_between_steps", to=True), suppress(TimeoutError):

@@ -155,7 +155,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Send it as a new call to another node. The Python client and the command line do.
     """
     ERROR_REASON_RESOURCE_HAS_OTHER_HOLDERS: _ErrorReason.ValueType  # 29
-    """One of several holders asked for `keep_resource` while a member runs version 0.1.
+    """One of several holders asked for `keep_resource` while a member is too old for that.
     Remedy: Finish the upgrade, or call again after the others have released.
     """
     ERROR_REASON_STORES_DIFFER: _ErrorReason.ValueType  # 95
@@ -278,8 +278,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: End them, and wait for their cleanups. Only `unkeep` removes a keep.
     """
     ERROR_REASON_NOT_IN_GRACE: _ErrorReason.ValueType  # 89
-    """`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. Before feature level 9, also if it
-    is due already.
+    """`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. During an upgrade, also if it is
+    due already.
     Remedy: See `resource explain`. After a failure, use `cleanup retry`.
     """
     ERROR_REASON_HOST_IN_USE: _ErrorReason.ValueType  # 90
@@ -436,7 +436,7 @@ this.
 Remedy: Send it as a new call to another node. The Python client and the command line do.
 """
 ERROR_REASON_RESOURCE_HAS_OTHER_HOLDERS: ErrorReason.ValueType  # 29
-"""One of several holders asked for `keep_resource` while a member runs version 0.1.
+"""One of several holders asked for `keep_resource` while a member is too old for that.
 Remedy: Finish the upgrade, or call again after the others have released.
 """
 ERROR_REASON_STORES_DIFFER: ErrorReason.ValueType  # 95
@@ -559,8 +559,8 @@ ERROR_REASON_NAMESPACE_NOT_EMPTY: ErrorReason.ValueType  # 88
 Remedy: End them, and wait for their cleanups. Only `unkeep` removes a keep.
 """
 ERROR_REASON_NOT_IN_GRACE: ErrorReason.ValueType  # 89
-"""`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. Before feature level 9, also if it
-is due already.
+"""`cleanup now` found nothing to erase: the resource has no cleanup, or is kept. During an upgrade, also if it is
+due already.
 Remedy: See `resource explain`. After a failure, use `cleanup retry`.
 """
 ERROR_REASON_HOST_IN_USE: ErrorReason.ValueType  # 90

@@ -16,7 +16,9 @@ ROWS = [ended("invoices/1", labels={"user": "42"}), ended("invoices/2", 1, label
 
 
 def section(heading):
-    return (ROOT / "docs/operations/history.md").read_text(encoding="utf-8").split(f"## {heading}\n")[1].split("\n## ")[0]
+    return (
+        (ROOT / "docs/operations/history.md").read_text(encoding="utf-8").split(f"## {heading}\n")[1].split("\n## ")[0]
+    )
 
 
 def example(heading):

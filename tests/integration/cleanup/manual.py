@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-MANUAL = (ROOT / "docs/operations/handlers.md", *sorted((ROOT / "docs" / "handlers").glob("*.md")))
+MANUAL = (ROOT / "docs/operations/handlers.md", *sorted((ROOT / "docs/reference/handlers").glob("*.md")))
 
 
 def blocks(page: Path, language: str) -> list[str]:

@@ -43,8 +43,8 @@ class Running:
 
 
 class Desk:
-    def __init__(self, page, folder, endpoint, truck, replace):
-        self.page, self.folder, self.truck = page, folder, truck
+    def __init__(self, read, folder, endpoint, truck, replace):
+        self.pages, self.folder, self.truck = read, folder, truck
         self.files = folder / "garbagetruck-data/files"
         self.reader = pages.Reader(folder, endpoint, {" -- ": " -- ./work ", **replace})
         self.run = self.reader.run
@@ -57,7 +57,8 @@ class Desk:
 
     def section(self, heading):
         """The commands under a heading."""
-        found = [each for block in pages.blocks(self.page) if block.heading == heading for each in block.commands]
+        blocks = [block for page in self.pages for block in pages.blocks(page) if block.heading == heading]
+        found = [each for block in blocks for each in block.commands]
         assert found, heading
         return found
 
@@ -99,13 +100,13 @@ class Desk:
 
 
 @contextmanager
-def desk_at(page, folder, handlers="", replace=None, **variables):
-    """`replace` maps the page's words to the test's. The namespace `default` has a grace of 200 ms."""
+def desk_at(read, folder, handlers="", replace=None, **variables):
+    """`replace` maps the words of the pages in `read` to the test's. The namespace `default` has a grace of 200 ms."""
     for shown, ours in (replace or {}).items():
         handlers = handlers.replace(shown, ours)
     (folder / "handlers.toml").write_text(handlers)
     planned = lay_out_one_node(folder / "garbagetruck-data", folder / "handlers.toml" if handlers else None)
     with node(planned.config, os.environ | variables), garbagetruck.connect_sync(planned.api, timeout=30) as truck:
-        desk = Desk(page, folder, planned.api, truck, replace or {})
+        desk = Desk(read, folder, planned.api, truck, replace or {})
         desk.run("garbagetruck namespace set default --grace-min 200ms")
         yield desk

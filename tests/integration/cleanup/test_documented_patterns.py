@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-import garbagetruck
 from garbagetruck.testing import Cluster
 from tests.integration.cleanup.http_service import Service
 from tests.integration.cleanup.manual import ROOT, blocks
@@ -22,7 +21,7 @@ from tests.support.waiting import until
 
 PAGE = ROOT / "docs/guides/patterns.md"
 PREVIEWS, SCHEMAS = blocks(PAGE, "toml")
-UPLOADS, FIXTURE = blocks(PAGE, "python")
+(FIXTURE,) = blocks(PAGE, "python")
 SHORT_TTL_S = 3
 
 
@@ -38,25 +37,8 @@ def desk(tmp_path):
     (tmp_path / "ci").mkdir()
     handlers = '[handlers.workspaces]\nkind = "file"\nroots = ["/srv/ci"]\ndirectories = true'
     replace = {"/srv/ci": str(tmp_path / "ci"), " -- ": " -- ", "./render": "./work echo $$", "make": "./work make"}
-    with desk_at(PAGE, tmp_path, handlers, replace) as made:
+    with desk_at([PAGE], tmp_path, handlers, replace) as made:
         yield made
-
-
-@pytest.mark.long
-def test_only_a_submitted_upload_stays(tmp_path, monkeypatch):
-    page = {"garbagetruck": garbagetruck}
-    exec(UPLOADS, page)
-    with Cluster() as cluster:
-        cluster.handle("file", kind="file", roots=[tmp_path])
-        monkeypatch.setenv("GARBAGETRUCK_DIR", str(tmp_path))
-        submitted, abandoned = page["receive"](b"submitted"), page["receive"](b"abandoned")
-        cluster.advance("59m")
-        path = page["submit"](submitted)
-        cluster.advance("2m")
-        assert page["submit"](submitted) == path
-        with pytest.raises(garbagetruck.Gone):
-            page["submit"](abandoned)
-    assert {each: each.read_bytes() for each in tmp_path.glob("*.jpg")} == {path: b"submitted"}
 
 
 @pytest.mark.long
@@ -93,7 +75,7 @@ def test_workspace_goes_after_killed_runner_and_grace(desk):
 @contextmanager
 def previews(folder, deployer):
     replace = {"https://deployer.internal": deployer.url, "10.1.0.0/16": "127.0.0.1"}
-    with desk_at(PAGE, folder, PREVIEWS, replace, DEPLOYER_SECRET="s" * 32) as made:
+    with desk_at([PAGE], folder, PREVIEWS, replace, DEPLOYER_SECRET="s" * 32) as made:
         made.script("deploy", '#!/bin/sh\necho "$1" >> deployed\n')
         yield made
 
@@ -149,7 +131,7 @@ async def test_schema_is_dropped_after_any_run_outcome(tmp_path, database, end):
         return {name for (name,) in asyncio.run_coroutine_threadsafe(query, loop).result()}
 
     def run_tests():
-        with desk_at(PAGE, tmp_path, SCHEMAS, replace, **secrets) as desk:
+        with desk_at([PAGE], tmp_path, SCHEMAS, replace, **secrets) as desk:
             (run,) = desk.section("Test databases")
             with desk.running(soon(run) if end == "dies" else run) as running:
                 desk.settle()

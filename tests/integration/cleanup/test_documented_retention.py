@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/guides/retention.md against a node, with failures, repetitions and readers in between."""
+"""Runs the recipes for retention and erasure against a node, with failures, repetitions and readers in between."""
 
 import os
 import re
@@ -9,13 +9,13 @@ from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.recipes import desk_at
 from tests.support.waiting import until
 
-PAGE = ROOT / "docs/guides/retention.md"
-WARN, PRUNE = blocks(PAGE, "python")
+PAGES = (ROOT / "docs/guides/retention.md", ROOT / "docs/guides/erasing.md")
+WARN, PRUNE = blocks(PAGES[0], "python")
 
 
 @pytest.fixture
 def desk(tmp_path):
-    with desk_at(PAGE, tmp_path) as made:
+    with desk_at(PAGES, tmp_path) as made:
         made.run(made.section("Keep 30 days after the last use")[0])
         yield made
 
@@ -25,12 +25,12 @@ def reading(name, namespace="datasets"):
 
 
 def test_retention_rules_work_as_documented(desk):
-    for heading in ("Keep 30 days after the last use", "Keep one thing for the auditors"):
-        desk.run(*desk.section(heading))
+    *rule, undo, look, lower = desk.section("Keep 30 days after the last use")
+    desk.run(*rule, look, lower, *desk.section("Keep one thing for the auditors"))
     coming = desk.run(*desk.section("Warn the owners")[1:2])
     assert re.search(r"sales +orphaned +file +(6d23h|7d)", coming)
     assert "1 held back (1 by hold)" in coming
-    desk.run(*desk.section("Things that belong together"), *desk.section("Undo"))
+    desk.run(*desk.section("Things that belong together"), undo)
     until(lambda: desk.left() == {"sales.csv", "ledger.csv"})
 
 
@@ -60,10 +60,10 @@ def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, monkeypatch, capsys
 
 @pytest.mark.long
 def test_lower_grace_deletes_what_dry_run_listed(desk):
-    _, use, _, look, lower = desk.section("Keep 30 days after the last use")
+    _, use, _, undo, look, lower = desk.section("Keep 30 days after the last use")
     ledger, hold = desk.section("Keep one thing for the auditors")
     desk.fail(use)
-    desk.run(ledger, hold, hold, use.replace("sales", "old"), *desk.section("Undo"))
+    desk.run(ledger, hold, hold, use.replace("sales", "old"), undo)
     desk.settle(after_s=1)
     listed = desk.run(look.replace("7d", "1s"))
     assert ("old" in listed.split(), "sales" in listed.split()) == (True, False)
@@ -149,7 +149,7 @@ def test_kept_file_is_deleted_only_after_unkeep(desk):
 
 @pytest.mark.long
 def test_kept_file_is_erased_without_a_grace_to_race(tmp_path):
-    with desk_at(PAGE, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
+    with desk_at(PAGES, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
         unkeep, now = desk.section("Erase something permanent")
         desk.run("garbagetruck namespace set datasets --grace-min 0s", desk.section("Keep for good")[0], unkeep)
         until(lambda: "due" in desk.run("garbagetruck cleanup list -n datasets"))
@@ -173,7 +173,7 @@ def test_erasure_skips_and_reports_file_in_use(desk):
 
 @pytest.mark.long
 def test_an_erasure_leaves_nothing_in_the_trash(tmp_path):
-    with desk_at(PAGE, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
+    with desk_at(PAGES, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
 
         def trashed():
             return desk.run("garbagetruck trash list --root garbagetruck-data/files -o name").split()

@@ -20,7 +20,9 @@ from tests.support.waiting import eventually
 PAGE = ROOT / "docs/operations/undo.md"
 MISTAKE_AT = "2026-12-23T01:00"
 PREPARE_BUCKET, UNDO_OBJECTS = (each.commands for each in pages.blocks(PAGE) if each.heading == "Objects")
-(ERASE_VERSIONS,) = (each.commands for each in pages.blocks("docs/reference/handlers/s3.md") if each.heading == "Versions")
+(ERASE_VERSIONS,) = (
+    each.commands for each in pages.blocks("docs/reference/handlers/s3.md") if each.heading == "Versions"
+)
 PREPARE_TABLE, PURGE_ROWS, UNDO_ROWS = blocks(PAGE, "sql")
 ODD_KEYS = ("tmp/a b", 'tmp/it\'s "$HOME"', "tmp/größe+1%20&<")
 

@@ -24,17 +24,19 @@ from tests.unit.cleanup.fakes import ProbeHandler
 
 PAGES = (
     *(page for page in MANUAL if page.name != "plug-ins.md"),  # its configuration stands with its example
+    ROOT / "docs/guides/confirm.md",
+    ROOT / "docs/guides/uploads.md",
     ROOT / "docs" / "examples" / "handlers" / "README.md",
     ROOT / "docs" / "examples" / "services" / "README.md",
 )
 OPTIONS = {
-    "handlers/file.md": [FileOptions],
-    "handlers/grpc.md": [GrpcOptions],
-    "handlers/http.md": [HttpOptions],
-    "handlers/kubernetes.md": [KubernetesOptions],
-    "handlers/s3.md": [S3Options],
-    "handlers/sql.md": [SqlOptions, StatementOptions],
-    "workers.md": [WorkerOptions],
+    "reference/handlers/file.md": [FileOptions],
+    "reference/handlers/grpc.md": [GrpcOptions],
+    "reference/handlers/http.md": [HttpOptions],
+    "reference/handlers/kubernetes.md": [KubernetesOptions],
+    "reference/handlers/s3.md": [S3Options],
+    "reference/handlers/sql.md": [SqlOptions, StatementOptions],
+    "guides/workers.md": [WorkerOptions],
 }
 KEPT = {"dsn": "postgresql://cleaner@localhost/orders"}
 """What is kept in a variable or a file where its form matters; anything else is just a word."""
@@ -93,6 +95,6 @@ def test_option_tables_match_the_code(page: str) -> None:
 
 
 def test_limits_table_matches_the_code() -> None:
-    shown = table_rows("handlers.md", "limit")
+    shown = table_rows("operations/handlers.md", "limit")
     assert shown.keys() == LIMITS.keys()
     assert [name for name, limit in LIMITS.items() if limit.bounds not in {"", shown[name]}] == []

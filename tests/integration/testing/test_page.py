@@ -1,22 +1,63 @@
-"""Runs the tests that docs/guides/testing.md and the README show."""
+"""Runs the tests that docs/guides/testing.md shows, and the services of docs/guides/uploads.md."""
 
-import inspect
-import re
+import queue
+import subprocess
+import sys
+from unittest.mock import Mock
 
 import pytest
 
-from tests.architecture.checkout import ROOT
+import garbagetruck
+from tests.integration.cleanup.manual import ROOT, blocks
 
 
-def functions_of(page):
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
-    names = {}
-    exec("\n".join(["import garbagetruck", *(each for each in blocks if "def test_" in each)]), names)
-    found = [pytest.param(each, id=f"{page}-{name}") for name, each in names.items() if name.startswith("test_")]
-    assert found, page
-    return found
+def test_documented_tests_pass_as_printed(tmp_path):
+    shown = blocks(ROOT / "docs/guides/testing.md", "python")
+    (tmp_path / "test_report.py").write_text("\n\n".join(shown))
+    ran = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (ran.returncode, f" {len(shown)} passed " in ran.stdout) == (0, True), ran.stdout
 
 
-@pytest.mark.parametrize("function", [*functions_of("docs/guides/testing.md"), *functions_of("README.md")])
-def test_documented_test_passes(function, request):
-    function(*map(request.getfixturevalue, inspect.signature(function).parameters))
+def uploads_page(**names):
+    page = {"garbagetruck": garbagetruck, **names}
+    exec("".join(blocks(ROOT / "docs/guides/uploads.md", "python")), page)
+    return page
+
+
+def test_only_an_accepted_upload_stays(cluster):
+    failures, messages, results = [OSError("the first thumbnail fails")], queue.Queue(), {}
+
+    def shrink(source, target):
+        target.write_bytes(source.read_bytes()[:3])
+        if failures:
+            raise failures.pop()
+
+    page = uploads_page(
+        shrink=shrink,
+        is_acceptable=lambda path: path.read_bytes() != b"bad",
+        record=lambda upload_id, outcome, path=None: results.setdefault(upload_id, outcome),
+    )
+    for name in ("good", "bad", "late"):
+        page["accept"](name, name.encode(), messages)
+    good, bad, late = messages.queue
+
+    cluster.advance("23h")
+    with pytest.raises(OSError, match="thumbnail"):
+        page["process"](*good)
+    for message in (good, bad, good, bad):
+        page["process"](*message)
+    cluster.advance("2h")
+    for message in (good, bad, late):
+        page["process"](*message)
+    cluster.advance("1h")
+    assert results == {"good": "accepted", "bad": "rejected", "late": "expired"}
+    assert sorted(each.read_bytes() for each in cluster.root.glob("[!.]*")) == [b"goo", b"good"]
+
+
+def test_ticket_names_the_object_that_was_written(cluster):
+    s3, messages = Mock(), queue.Queue()
+    uploads_page(s3=s3)["accept_object"]("1", b"picture", messages)
+    with garbagetruck.take_over(messages.get()[1]) as upload:
+        s3.put_object.assert_called_once_with(Bucket=upload.bucket, Key=upload.key, Body=b"picture")
+    cluster.advance("1m")
+    assert [each.parameters["key"] for each in cluster.cleanups] == [upload.key]

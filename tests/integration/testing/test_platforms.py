@@ -1,4 +1,4 @@
-"""The client, the fixture and the command line, where Linux's names are missing. docs/learn/install.md promises this."""
+"""The client, the fixture and the command line, where Linux's names are missing. The manual promises this."""
 
 import shutil
 import subprocess

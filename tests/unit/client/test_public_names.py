@@ -8,7 +8,7 @@ import pytest
 
 import garbagetruck
 
-PAGE = Path(__file__).parents[3] / "docs/guides/client.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/python.md"
 
 
 @pytest.mark.parametrize("name", garbagetruck.__all__)
