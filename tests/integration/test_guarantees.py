@@ -106,8 +106,6 @@ TRIED_BY = {
     "A deletion is final": "i1_retry_after_a_failover_spares_a_restored_file",
     "`cleanup now` bypasses": "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed",
     "Each handler's page": "i13_worker_answer_decides_outcome swapped_link_is_followed_without_an_operator",
-    # Promises nothing
-    "The invariants state": "every_link_leads_to_a_file_and_its_heading",
 }
 """How a sentence begins -> its tests, without `test_`."""
 

@@ -32,12 +32,18 @@ def surface():
     modules = [name for each in OFFERED if find_spec(name := f"garbagetruck{each}")]
     parts = {
         "commands": _flags(typer.main.get_command(app), "garbagetruck"),
-        "settings": re.findall(r"(?m)^\| `([a-z_.]+)` \|", (ROOT / "docs/configuration.md").read_text()),
-        "metrics": re.findall(r"`(garbagetruck_[a-z0-9_]+)`", (ROOT / "docs/metrics.md").read_text()),
+        "settings": re.findall(r"(?m)^\| `([a-z_.]+)` \|", _page("configuration.md")),
+        "metrics": re.findall(r"`(garbagetruck_[a-z0-9_]+)`", _page("metrics.md")),
         "modules": _modules(),
         "python": (line for each in modules for line in _names(each)),
     }
     return {part: sorted(set(lines)) for part, lines in parts.items()}
+
+
+def _page(name):
+    """Its folder differs between versions."""
+    (page,) = (ROOT / "docs").rglob(name)
+    return page.read_text()
 
 
 def _modules():

@@ -205,7 +205,7 @@ def test_up_reports_port_in_use(tmp_path: Path) -> None:
 def test_up_refuses_unknown_storage(tmp_path: Path) -> None:
     err = io.StringIO()
     assert up(UpOptions(data_dir=tmp_path, storage="tape"), new_cluster_id="c-1", err=err) == 2
-    assert "directory, memory, postgres" in err.getvalue()
+    assert "none, folder, postgres" in err.getvalue()
 
 
 async def test_closing_the_terminal_stops_the_nodes(tmp_path):
