@@ -67,7 +67,7 @@ def test_light_client_is_small_and_runs_a_worker(light):
     ours = [each for each in site.iterdir() if not each.name.startswith(("pip", "setuptools", "pkg_res", "_distutils"))]
     size_mb = sum(file.stat().st_size for each in ours for file in (each, *each.rglob("*")) if file.is_file()) / 1e6
     print(f"{size_mb:.1f} MB")
-    assert size_mb < 1.25 * int(re.search(r"5 packages and (\d+) MB", PAGE)[1])
+    assert size_mb < 1.25 * int(re.search(r"5\s+packages\s+and\s+(\d+)\s+MB", PAGE)[1])
     assert isolated(light, "-c", FIXTURE).stderr.endswith("install garbagetruck-cluster\n")
 
     with Cluster() as cluster:
