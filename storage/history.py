@@ -68,7 +68,10 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """From `begins_at_ms` to `position.at_ms` the history is complete, except in the gaps, which ascend."""
+    """After `begins_at_ms` and before `position.at_ms` the history is complete, except in the gaps, which ascend.
+
+    Those two milliseconds may lack rows, because several log entries can have the same time.
+    """
 
     begins_at_ms: int
     position: Position

@@ -56,7 +56,7 @@ class HistoryCheck:
         """Once a clock went back, a gap's times no longer say which entries it covers."""
         if self._clock_went_back and extent.gaps:
             return True
-        return at_ms < extent.begins_at_ms or bool(extent.gaps_within(at_ms, at_ms))
+        return at_ms <= extent.begins_at_ms or bool(extent.gaps_within(at_ms, at_ms))
 
     def _rows(self) -> list[HistoryRow]:
         page = at_once(self._history.search(Search()))

@@ -185,7 +185,7 @@ def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
         yield "The history has recorded nothing yet, so it does not tell what was deleted."
         yield f"If that lasts, storage.history_retention is 0, or {advised(invocation, 'status')} names the cause."
         return
-    since, until = _rounded_up(found.history_since_wall_ms), _rounded_down(found.history_until_wall_ms)
+    since, until = _rounded_up(found.history_since_wall_ms + 1), _rounded_down(found.history_until_wall_ms - 1)
     yield f"The history reaches from {since} to {until}. It says nothing of other times."
     for gap in found.gaps:
         since, until = _rounded_down(gap.since_wall_ms), _rounded_up(gap.until_wall_ms)

@@ -78,9 +78,9 @@ class History:
     next_page_token: str
     """Empty, unless the search stopped at its `limit`."""
     history_since_wall_ms: int
-    """Where the history begins; 0: nothing has been recorded."""
+    """It is complete after this; 0: nothing has been recorded."""
     history_until_wall_ms: int
-    """How far it reached when the search began."""
+    """It was complete before this when the search began."""
     gaps: tuple[HistoryGap, ...]
     """Those that overlap the period asked for."""
     limited_by_grant: bool

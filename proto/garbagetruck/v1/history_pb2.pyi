@@ -312,8 +312,8 @@ Global___ListHistoryRequest: _TypeAlias = ListHistoryRequest  # noqa: Y015
 
 @_typing.final
 class ListHistoryResponse(_message.Message):
-    """A page of the history. The last page tells what the whole list covers: a cleanup that ended between
-    `history_since_wall_ms` and `history_until_wall_ms`, and in no gap, is listed if it matches.
+    """A page of the history. The last page tells what the whole list covers: a cleanup that ended after
+    `history_since_wall_ms` and before `history_until_wall_ms`, and in no gap, is listed if it matches.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
+from garbagetruck.chaos.simulator.history_check import HistoryCheck
 from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.cluster.backup.archiving import backlog, recorder
 from garbagetruck.cluster.backup.archiving.recorder import Recorder
@@ -141,6 +142,23 @@ async def test_leader_records_outcomes_with_wall_time(cluster):
     assert (row.at_ms, row.target, row.outcome, row.labels) == (deleted_ms, "file:/a", "deleted", {"team": "a"})
     assert (cluster.extent.begins_at_ms, cluster.extent.position.at_ms) == (BEGAN_MS + 1_001, cluster.log.wall_ms)
     assert [each.recorder.facts().backlog_bytes for each in (leader, follower)] == [0, 0]
+
+
+async def test_history_may_begin_in_the_millisecond_of_an_ending_that_it_lacks(cluster):
+    follower, failures = Node(cluster), []
+    check = HistoryCheck(cluster.storage.history, failures.append)
+    cluster.log.release(cluster.log.one(cluster.log.acquiring("a", cleanup=file("a"))).lease.id)
+    cluster.log.one(cluster.log.reporting(cluster.log.claim("a").token, name="a"))
+    for index, payload in enumerate(cluster.log.payloads[follower.index :], start=follower.index + 1):
+        applied = follower.machine.apply(payload)
+        check.applied(index, applied.endings, follower.machine)
+    assert applied.endings
+    leader, ended_ms = Node(cluster, leads=True), cluster.log.wall_ms
+    cluster.log.pass_time(0)
+    await cluster.run(1, leader)
+    assert (cluster.names, cluster.extent.begins_at_ms) == ([], ended_ms)
+    check.judge_end(leader.index)
+    assert failures == []
 
 
 async def test_long_backlog_is_written_in_bounded_batches(cluster, monkeypatch):

@@ -142,6 +142,13 @@ async def test_empty_result_still_shows_coverage(api, recorded, output):
     assert "has deleted only a part" in said
 
 
+async def test_i13_coverage_leaves_out_its_first_and_last_millisecond(api, recorded):
+    await recorded.add(row("a", 0), until_ms=60_000)
+    assert "reaches from 2020-01-01 12:00:01+00:00 to 2020-01-01 12:00:59+00:00" in await output_of(
+        api, "cleanup history"
+    )
+
+
 @pytest.mark.usefixtures("recorded")
 async def test_empty_history_claims_nothing(api):
     assert "does not tell what was deleted" in await output_of(api, "cleanup history a")
@@ -241,7 +248,7 @@ async def test_docs_examples_match_output(api, recorded, capsys):
     why = {"cause": "erased", "actor": "ann", "reason": "ticket 4711", "removed_bytes": 3 << 29}
     deleted = row("reels/7", at - NOON_MS, target="file:/srv/files/reels/7", last_holder="cutter-2", **why)
     restored = Gap(*gap, "the cluster was restored")
-    await recorded.add(row("first", since - NOON_MS), deleted, until_ms=until - NOON_MS, gap=restored)
+    await recorded.add(row("first", since - NOON_MS - 1), deleted, until_ms=until - NOON_MS + 1, gap=restored)
     assert await output_of(api, line.replace("30d", "2026-11-26")) == shown
 
     def run_example():
