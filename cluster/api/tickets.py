@@ -46,7 +46,7 @@ def place_of(call: Call, text: str) -> temporary_pb2.Place:
     try:
         body = base64.urlsafe_b64decode(f"{text.removeprefix(TICKET_PREFIX)}==")[CHECKSUM_BYTES:]
         fields = msgspec.structs.asdict(msgspec.msgpack.decode(body, type=Ticket))
-    except ValueError:
+    except (ValueError, msgspec.MsgspecError):
         raise errors.invalid(
             "ticket", f"is incomplete; pass on all of its text, which begins with {TICKET_PREFIX}"
         ) from None

@@ -205,7 +205,7 @@ class Shard:
                 return msgspec.json.decode(self._read(name).removeprefix(_NOTE_PREFIX), type=Note)
             except FileNotFoundError:
                 continue
-            except ValueError:
+            except (ValueError, msgspec.MsgspecError):
                 break
         return None
 
