@@ -31,6 +31,9 @@ pytest.register_assert_rewrite("tests.support", "tests.unit.machine.promises")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# A pytest that a test starts would delete the temporary folders of earlier runs at its end, which can take minutes.
+os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -o tmp_path_retention_count=1000000"
+
 SEED_VARIABLE = "GARBAGETRUCK_TEST_SEED"
 
 _TESTS = Path(__file__).parent
