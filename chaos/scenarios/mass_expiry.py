@@ -65,6 +65,7 @@ class _Mass:
 
     stage: Stage
     _ids: list[str] = field(default_factory=list)
+    _term: int = 0
     _took_s: float = 0.0
     _end_s: float = 0.0
 
@@ -78,7 +79,7 @@ class _Mass:
             namespace=NAMESPACE, request_id="mass", brake=namespace_pb2.Brake(enabled=False)
         )
         await self._asked(lambda stubs: stubs.namespace.Set(request, timeout=CALL_S))
-        began_s = _now_s()
+        self._term, began_s = await self.stage.term(), _now_s()
         await self._in_parts(self._take_part)
         self._took_s = _now_s() - began_s
 
@@ -89,7 +90,13 @@ class _Mass:
         ]
         # No request id, and so no retry: the cluster remembers a million ids, and other clients need some.
         request = lease_pb2.BatchAcquireRequest(namespace=NAMESPACE, items=items)
-        answer = await self._asked(lambda stubs: stubs.lease.BatchAcquire(request, timeout=TAKE_S), tries_max=1)
+        try:
+            answer = await self._any_node().lease.BatchAcquire(request, timeout=TAKE_S)
+        except grpc.aio.AioRpcError as error:
+            self.stage.context.history.grows = True  # the run ends while it fills the nodes
+            if await self.stage.term() > self._term:
+                self.stage.cannot_tell("an election left the number of leases unknown, so the death of the leader")
+            self.stage.fail(f"a batch of the mass is taken: {error}")
         refused = next((result.error for result in answer.results if result.HasField("error")), None)
         if refused is not None:
             self.stage.fail(f"a lease of the mass is taken: {refused.message}")
@@ -134,15 +141,19 @@ class _Mass:
             async with gate:
                 await do(first)
 
-        await asyncio.gather(*map(gated, self._firsts))
+        async with asyncio.TaskGroup() as parts:
+            for first in self._firsts:
+                parts.create_task(gated(first))
 
-    async def _asked(self, call: Callable[[Stubs], Awaitable[AnswerT]], tries_max: int = TRIES_MAX) -> AnswerT:
-        """Ask one member after the other, as often as the call may be repeated."""
+    def _any_node(self) -> Stubs:
+        return self.stage.random.choice(list(self.stage.cluster.apis.values()))
+
+    async def _asked(self, call: Callable[[Stubs], Awaitable[AnswerT]]) -> AnswerT:
+        """Repeat a call until a member answers it."""
         failure: grpc.aio.AioRpcError | None = None
-        for _ in range(tries_max):
-            stubs = self.stage.random.choice(list(self.stage.cluster.apis.values()))
+        for _ in range(TRIES_MAX):
             try:
-                return await call(stubs)
+                return await call(self._any_node())
             except grpc.aio.AioRpcError as error:
                 failure = error
             await asyncio.sleep(AGAIN_S)

@@ -3,15 +3,18 @@
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import grpc.aio
 import pytest
 
 from garbagetruck.chaos.history import History
 from garbagetruck.chaos.judge import doubts_of, violations_of
 from garbagetruck.chaos.processes.cluster import ClusterFailed
 from garbagetruck.chaos.scenarios import mass_expiry
-from garbagetruck.chaos.stage import Plan, Stage
+from garbagetruck.chaos.stage import FaultUnavailable, Plan, Stage
 from garbagetruck.chaos.workload.caller import RunContext
+from tests.unit.chaos.telling import Story
 
 SIZE = 1_000
 
@@ -65,3 +68,28 @@ async def test_late_observation_leaves_run_undecided(
         await mass_expiry.mass_expiry_leader_dies.play(stage)
     assert violations_of(history) == []
     assert sum("did not bite" in each for each in doubts_of(history)) == doubts
+
+
+@pytest.mark.parametrize(("term_after", "ending"), [(2, FaultUnavailable), (1, ClusterFailed)])
+async def test_failed_batch_is_excused_only_by_an_election(monkeypatch, term_after, ending):
+    story, stubs = Story(), AsyncMock()
+    for second in range(80):
+        story.usage(second, resident_bytes=second << 23)
+    stubs.lease.BatchAcquire.side_effect = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, (), ())
+
+    async def term(_):
+        await asyncio.sleep(0)
+        return term_after if stubs.lease.BatchAcquire.called else 1
+
+    monkeypatch.setattr(Stage, "term", term)
+    context = RunContext(nodes={}, history=story.history, now_ns=lambda: 0)
+    plan = Plan(seed=1, duration_s=0, outage_s=0, times=1, nodes=3, clients=1, size=100 * SIZE)
+    stage = Stage(cluster=Mock(apis={"n1": stubs}), context=context, object_folder=None, plan=plan, say=print)
+    tasks = asyncio.all_tasks()
+
+    with pytest.raises(ExceptionGroup) as raised:
+        await mass_expiry.mass_expiry_leader_dies.play(stage)
+
+    assert {type(each) for each in raised.value.exceptions} == {ending}
+    assert bool(violations_of(story.history)) == (ending is ClusterFailed)
+    assert asyncio.all_tasks() == tasks, "no batch is sent after the end"
