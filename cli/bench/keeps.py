@@ -9,6 +9,7 @@ import contextlib
 import math
 import os
 import statistics
+import time
 from dataclasses import replace
 
 import grpc.aio
@@ -49,11 +50,14 @@ async def measure(without: Subject, run: Run) -> list[Row]:
         run.note(f"restoring one cluster without keeps, and one with {count}")
         await _restore(without, 0)
         grown_mib = await _restore(among, count)
+        await _restart(without, 0)  # a restore leaves more memory resident than the state takes
+        restart_ns = await _restart(among, count)
         loaded_mib = among.processes.resident_mib_max() - without.processes.resident_mib_max()
         facts = {
             "keeps": count,
             "bytes_per_keep_grown": round(grown_mib * MIB / count),
             "bytes_per_keep_loaded": round(loaded_mib * MIB / count),
+            "all_nodes_ms": milliseconds(restart_ns),
             **await _during_snapshots(among, run),
         }
         pair = [replace(each, leader_id=await each.leader_now()) for each in (without, among)]
@@ -104,10 +108,7 @@ async def _during_snapshots(subject: Subject, run: Run) -> Row:
 
 
 async def _restore(subject: Subject, count: int) -> float:
-    """Restore the cluster with so many keeps, let all its nodes join, and restart them.
-
-    Return the MiB that adding the keeps took.
-    """
+    """Restore the cluster with so many keeps, and let all its nodes join. Return the MiB that the keeps took."""
     processes, (founder, *others) = subject.processes, sorted(subject.nodes)
     await subject.acquire()
     path = processes.files.with_name("keeps.snap")
@@ -127,12 +128,18 @@ async def _restore(subject: Subject, count: int) -> float:
         await subject.nodes[founder].cluster.AddMember(request, timeout=WAIT_S_MAX)
         processes.join(member.id, incarnation=2)
     await _healthy(subject)
-    for node_id in subject.nodes:  # a restore leaves more memory resident than the state takes
-        processes.kill(node_id)
-        processes.serve(node_id)
+    return grown_mib
+
+
+async def _restart(subject: Subject, count: int) -> int:
+    """Kill and start all nodes. Return the nanoseconds until the cluster is healthy, with so many keeps."""
+    began_ns = time.perf_counter_ns()
+    for node_id in subject.nodes:
+        subject.processes.kill(node_id)
+        subject.processes.serve(node_id)
     if (found := (await _healthy(subject)).keeps.count) != count:
         raise BenchError(f"the restored cluster has {found} of {count} keeps")
-    return grown_mib
+    return time.perf_counter_ns() - began_ns
 
 
 async def _healthy(subject: Subject, voters: int = NODES) -> cluster_pb2.ClusterStatus:

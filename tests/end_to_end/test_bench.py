@@ -230,6 +230,7 @@ def test_keeps_scenario_compares_with_baseline(environment, tmp_path):
     single, batched = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=590))
 
     assert (single["keeps"], single["elections"], single["errors"], batched["errors"]) == (3_000, 0, 0, 0)
+    assert single["all_nodes_ms"] > 0
     assert batched["ratio_quartiles"][0] <= batched["ratio_to_without"] <= batched["ratio_quartiles"][1]
     assert list(tmp_path.iterdir()) == []
 
