@@ -301,7 +301,7 @@ def forget(
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
 def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a minute to ten years.")]) -> None:
-    """Set how long the cluster keeps its history.
+    """Set how far back `resource explain` can look.
 
     This covers ended leases, cleaned resources and failures in all namespaces. The default is 7 days. A busy cluster
     forgets sooner, unless you raise `namespace limits --history-mib-max`.
