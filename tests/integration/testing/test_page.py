@@ -41,7 +41,7 @@ def test_only_an_accepted_upload_stays(cluster):
         page["accept"](name, name.encode(), messages)
     good, bad, late = messages.queue
 
-    cluster.advance("23h")
+    cluster.advance("167h")
     with pytest.raises(OSError, match="thumbnail"):
         page["process"](*good)
     for message in (good, bad, good, bad):
