@@ -33,6 +33,7 @@ from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.cluster.local.supervisor import node_environment
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.v1 import cluster_pb2
 
 CLUSTER_ID = "chaos"
@@ -217,7 +218,11 @@ class Cluster:
         for node_id in list(self.nodes)[: self._size]:
             self.admit(node_id)
             await self.start(node_id, "--bootstrap")
-        await self.until_healthy(timeout_s=READY_TIMEOUT_S)
+        await self._until(self._is_founded, f"it was not healthy within {READY_TIMEOUT_S:g} s", READY_TIMEOUT_S)
+
+    def _is_founded(self, status: cluster_pb2.ClusterStatus) -> bool:
+        """Until its last founder has registered, a cluster is at level 1, and warns only as during an upgrade."""
+        return self._all_serve(status) and status.feature_level == (self._feature_level or LEVEL_NEWEST)
 
     async def _open_database(self) -> Mapping[str, Any]:
         """Return the nodes' storage settings, which are empty without a database."""
