@@ -134,8 +134,9 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         thing = await _find(call, request)  # somebody may have leased and written it meanwhile
     if (owner := thing.ownership.owner) is None:
         is_restored = machine.cleanups_paused and machine.quarantine_left_ms is not None
-        if is_restored and not (request.ticket or thing.ownership.is_kept):  # its maker may still come back
-            _refuse_if_drawn(thing.place, "the cluster was restored; try again when cleanups are resumed")
+        # Its maker may still come back. A thing that is not named as a temporary one stays usable during the pause.
+        if is_restored and DRAWN_NAME.search(thing.place.path) and not (request.ticket or thing.ownership.is_kept):
+            raise _owner_unknown(thing.place, "the cluster was restored; try again when cleanups are resumed")
         return temporary_pb2.FindOwnerResponse(place=thing.place)
     ticket = tickets.lease_of(call, request.ticket) if request.ticket else None
     return temporary_pb2.FindOwnerResponse(
@@ -154,16 +155,14 @@ async def _require_in_bucket(call: Call, place: temporary_pb2.Place, cleanup: Cl
         async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
             is_there = await call.node.cleanups.is_there(cleanup.handler, dict(cleanup.parameters))
     if is_there is None:
-        _refuse_if_drawn(place, "this node gets no answer from its bucket; try again")
-    elif not is_there:
+        raise _owner_unknown(place, "this node gets no answer from its bucket; try again")
+    if not is_there:
         raise _gone(place, "is gone, or was never written")
 
 
-def _refuse_if_drawn(place: temporary_pb2.Place, why: str) -> None:
-    """In doubt, a thing that is named as a temporary one is not called permanent. Any other stays usable."""
-    if DRAWN_NAME.search(place.path):
-        message = f"it is not known whether {places.location_of(place)} is permanent: {why}"
-        raise errors.of_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
+def _owner_unknown(place: temporary_pb2.Place, why: str) -> CallError:
+    message = f"it is not known whether {places.location_of(place)} is permanent: {why}"
+    return errors.of_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
 
 
 async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_pb2.HandOverRequest) -> _Thing:

@@ -12,6 +12,7 @@ from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, 
 from garbagetruck.chaos.simulator.programs.stores import BUCKET, PlacedHandler
 from garbagetruck.client import GarbageTruckError, Unavailable
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
 from garbagetruck.cluster.machine.model import Bounds
 
 
@@ -104,10 +105,32 @@ def test_i15_use_waits_for_a_maker_that_a_restore_has_lost(outcome_of, monkeypat
     assert outcome_of(job, "restore") is True
 
 
-def test_i15_a_disabled_handler_does_not_make_a_thing_permanent(outcome_of, monkeypatch):
+@pytest.mark.parametrize("key", ["gt0aaaaaaaaaaaaa", "previews/1"])
+def test_i15_a_disabled_handler_does_not_make_a_thing_permanent(outcome_of, monkeypatch, key):
     async def job(running):
         monkeypatch.setattr(HandlerRegistry, "disabled", {"store": "its store has moved"})
-        async with running.truck.use(f"{BUCKET}/gt0aaaaaaaaaaaaa"):
+        async with running.truck.use(f"{BUCKET}/{key}"):
             return "granted"
 
     assert outcome_of(job).reason == "OWNER_UNKNOWN"
+
+
+@pytest.mark.parametrize("failure", [ObservationError, NotYet, None], ids=["fails", "throttles", "hangs"])
+def test_i15_without_its_bucket_only_a_kept_object_is_permanent(outcome_of, monkeypatch, failure):
+    async def observe(self, parameters):
+        if failure:
+            raise failure("no answer")
+        await asyncio.Event().wait()
+
+    async def job(running):
+        async with running.block("uploads/1", ["uploads/1"], keep=True) as lease:
+            running.write("uploads/1", lease)
+        async with running.truck.use(f"{BUCKET}/uploads/1"):
+            try:
+                async with running.truck.use(f"{BUCKET}/previews/1"):
+                    return "granted"
+            except Unavailable:
+                return "refused"
+
+    monkeypatch.setattr(PlacedHandler, "observe", observe)
+    assert outcome_of(job) == "refused"

@@ -75,7 +75,7 @@ class Program:
         self._application = application
         self._world = world = application.world
         self.name, self.endpoints, self.resume = name, endpoints, resume
-        self.stores, self.store, self.oracle = application.stores, application.stores.own, application.oracle
+        self.store, self.oracle = application.stores.own, application.oracle
         self.ticket_ttls_s = application.ticket_ttls_s
         self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=0))
         self.chance = world.random(f"program-{name}-{world.now_ns}")

@@ -59,8 +59,6 @@ class Stores:
         """The store that single nodes find at the right place."""
         self.names = [STORE]
         """The names by which programs call the handler of their files."""
-        self.unanswered_ns: dict[str, int] = {}
-        """When a node last could not learn whether a thing exists."""
 
     def start_handlers(self, node: SimulatedNode) -> HandlerRegistry:
         """Make the handlers of a node that starts, and have it follow its configuration."""
@@ -106,14 +104,6 @@ class PlacedHandler(StoreHandler):
     @override
     def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
         return () if self._name == DATABASE else ROOTS
-
-    @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
-        try:
-            return await super().observe(parameters)
-        except BaseException:
-            self._stores.unanswered_ns[parameters["path"]] = self._world.now_ns
-            raise
 
     @override
     def may_keep(self, parameters: Mapping[str, str]) -> bool:

@@ -77,8 +77,7 @@ def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[
     is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     session_id = lease.session_id if lease else ""
     block = Block(program.name, things, lambda: is_lost() or oracle.may_lose_keep(thing), session_id)
-    if lease or (thing.startswith(TEMPORARY) and program.stores.unanswered_ns.get(thing, 0) < asked_ns):
-        oracle.granted(block, lease.generation if lease else 0)
+    oracle.granted(block, lease.generation if lease else 0)
     with program.running(block, f"{thing} with {lease and lease.fencing_token}"):
         yield block
 

@@ -295,7 +295,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
     """
     ERROR_REASON_OWNER_UNKNOWN: _ErrorReason.ValueType  # 93
-    """A thing has the name of a temporary one and no owner, and the node cannot tell yet whether it is permanent.
+    """A thing has no owner, and the node cannot tell yet whether it is permanent.
     Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
     """
 
@@ -576,7 +576,7 @@ ERROR_REASON_GONE: ErrorReason.ValueType  # 92
 Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
 """
 ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93
-"""A thing has the name of a temporary one and no owner, and the node cannot tell yet whether it is permanent.
+"""A thing has no owner, and the node cannot tell yet whether it is permanent.
 Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
