@@ -44,12 +44,12 @@ TRIED_BY = {
     "The thing of a running block": "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners",
     "The program reaches the cluster": "i15_files_survive_rolling_restart i15_files_survive_certificate_expiry",
     "An outage or restart": "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
-    "With `resume`, the grace counts": "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
+    "Temporary things, and sessions": "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
     "A thing that was handed over": "workflow_survives_kills_and_duplicates",
     "Its ticket has not expired": "ticket_passes_between_grants i12_ticket_of_a_refused_receiver_leaves_a_hold",
     "A kept thing": "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep",
     "The cluster remembers the keep": "i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count",
-    "That includes retried jobs": (
+    "It is safe even from retried jobs": (
         "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
@@ -61,8 +61,8 @@ TRIED_BY = {
     "After a hold that ends": "i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end",
     "The thing of a holder that the cluster refuses": "i12_removed_authority_protects_clients_files",
     "The refused calls reach a node": "i12_lockouts_hold_outlasts_the_comeback i12_refused_renewal_protects_file",
-    "A thing in another store": "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked",
-    "Its place or id differs": "i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners",
+    "A thing on the wrong disk": "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked",
+    "A handler finds another store": "i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners",
     "This holds through crashes": (
         "i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold i7_wall_clock_jump_expires_no_lease"
         " i2_acknowledged_data_survives_any_power_loss i2_wiped_node_rejoins_with_new_disk_id"
