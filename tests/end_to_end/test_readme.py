@@ -1,5 +1,8 @@
 """Runs the README's example on three nodes, with a TTL that is quicker to wait for."""
 
+import re
+from fnmatch import fnmatchcase
+
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures import pages
 from tests.integration.cleanup.manual import blocks
@@ -17,3 +20,5 @@ def test_file_of_the_killed_program_goes(shared, tmp_path):
     output = reader.run(*block.commands)
     (file,) = {line for line in output.splitlines() if line.startswith(str(shared.files))}
     assert output.endswith(f"ls: cannot access '{file}': No such file or directory\n")
+    (shown,) = set(re.findall(r"/files/(\S+\.txt)", (ROOT / "README.md").read_text(encoding="utf-8")))
+    assert fnmatchcase(file.rpartition("/")[2], shown.replace("…", "*"))
