@@ -77,7 +77,7 @@ TRIED_BY = {
     "Lease first, then create": "i4_the_grace_outlasts_a_slow_presigned_upload",
     "A thing that is written after": "i1_file_created_after_observe_stays",
     "Every user of a thing": "i1_reader_blocks_unkeep_under_other_name",
-    "Readers say `existing`": "i1_reader_is_refused_during_folder_unkeep",
+    "Readers set `existing`": "i1_reader_is_refused_during_folder_unkeep",
     "A lease is not a lock": "a_retry_joins_the_readers_of_a_kept_resource",
     "Rely on a keep only": "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
     "If your own commit": "i14_exactly_confirmed_uploads_remain",
