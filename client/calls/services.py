@@ -119,8 +119,15 @@ class Sessions(Service):
 
     async def call_renew(self, session_id: str, timeout: float | None) -> Reply[session_pb2.RenewSessionResponse]:
         """As `renew`, but return the response with its send times."""
-        return await self._caller.mutate(
-            lambda stubs: stubs.session.RenewSession, timeout, session_pb2.RenewSessionRequest, session_id=session_id
+        caller = self._caller
+        request = caller.request(session_pb2.RenewSessionRequest, session_id=session_id)
+        request.request_id = caller.world.new_request_id()
+        return await caller.connection.call(
+            lambda stubs: stubs.session.RenewSession,
+            request,
+            timeout_s=caller.within_s(timeout),
+            mutates=True,
+            renews=True,
         )
 
 

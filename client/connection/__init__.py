@@ -192,6 +192,8 @@ RETRY_DELAY_S_MIN = 0.05
 RETRY_DELAY_S_MAX = 1.0
 ATTEMPT_S_MIN = 0.2
 ATTEMPT_S_MAX = 2.0
+RENEWAL_ATTEMPTS = 8
+"""A renewal at a single address shares its time among so many attempts, each on a new connection."""
 LAST_ATTEMPT_S_MIN = 0.1
 """With less time left there is no retry: its answer would come too late, and make a known outcome unknown."""
 
@@ -212,14 +214,17 @@ class CallBackoff:
         return retry_after_s + delay_s * 0.1 if retry_after_s else delay_s
 
 
-def attempt_s(timeout_s: float, remaining_s: float, endpoints: int) -> float:
+def attempt_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False) -> float:
     """Return how many seconds one attempt may take.
 
     Each endpoint gets a share, so that a hanging node cannot use up the whole timeout. One share is spare: if all
     connections died silently, the first node is asked again on a new one. The request id makes that harmless. A single
     node may still answer an earlier attempt (see `Attempts`).
+
+    A single address may be a balancer that leads to a cut-off node several times. A call that `renews` tries more
+    often there, because it is cheap, and its failure deletes things (I15).
     """
-    share = max(ATTEMPT_S_MIN, timeout_s / (endpoints + 1))
+    share = max(ATTEMPT_S_MIN, timeout_s / (RENEWAL_ATTEMPTS if renews and endpoints == 1 else endpoints + 1))
     if endpoints > 1:  # a single node has no faster alternative
         share = min(ATTEMPT_S_MAX, share)
     return min(remaining_s, share)
@@ -358,13 +363,14 @@ class Connection:
         *,
         timeout_s: float,
         mutates: bool,
+        renews: bool = False,
         uncertain_ns: int | None = None,
     ) -> Reply[ResponseT]:
         """Make one unary call, with retries, within `timeout_s` seconds.
 
         Raises a `Refused` as soon as a node says so; at the deadline `OutcomeUnknown` when it `mutates` and may have
         been applied, otherwise `Unavailable`, or `DeadlineExceeded` when no node said anything. `uncertain_ns`: when an
-        earlier call was sent that may have applied the same request.
+        earlier call was sent that may have applied the same request. `renews`: see `attempt_s`.
         """
 
         async def send() -> Reply[ResponseT]:
@@ -374,7 +380,7 @@ class Connection:
             with _errors_without_channels():
                 attempts: Attempts[ResponseT]
                 async with Attempts(uncertain_ns) as attempts:
-                    return await self._retry(select, request, attempts, timeout_s=timeout_s, mutates=mutates)
+                    return await self._retry(select, request, attempts, timeout_s, mutates=mutates, renews=renews)
 
         return await self.run(send())
 
@@ -383,9 +389,10 @@ class Connection:
         select: Unary[RequestT, ResponseT],
         request: RequestT,
         attempts: Attempts[ResponseT],
-        *,
         timeout_s: float,
+        *,
         mutates: bool,
+        renews: bool,
     ) -> Reply[ResponseT]:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -395,7 +402,7 @@ class Connection:
         while remaining_s > 0:
             endpoint = self._endpoints.current
             sent_ns = self.world.boottime_ns()
-            within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints))
+            within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints), renews=renews)
             failure: grpc.aio.AioRpcError | None = None
             error: GarbageTruckError | None
             try:

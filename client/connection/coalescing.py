@@ -123,6 +123,7 @@ async def _send_alone(
         request,
         timeout_s=within_s,
         mutates=True,
+        renews=kind is RENEW,
         uncertain_ns=uncertain_ns,
     )
 
@@ -234,7 +235,7 @@ class _Lane:
                 getattr(request, kind.items_field).extend(items)
             return getattr(stubs.lease, f"Batch{kind.method}")
 
-        return await caller.connection.call(select, request, timeout_s=within_s, mutates=True)
+        return await caller.connection.call(select, request, timeout_s=within_s, mutates=True, renews=kind is RENEW)
 
     def _refused(self, call: _Call, error: errors.GarbageTruckError, answer: Reply[Any], remaining_s: float) -> None:
         too_old = isinstance(error, errors.RequestTooOld) and not answer.uncertain

@@ -41,6 +41,8 @@ CHANNEL_OPTIONS = (
     # Only `Connection` retries, because it uses request ids.
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
+    # A name may stand for several nodes, and resolvers sort them. Each new channel would begin with the same one.
+    ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'),
     # A node that comes back should be found within a second; gRPC's defaults go up to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),

@@ -2,7 +2,7 @@
 
 import asyncio
 import datetime as dt
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 
 import grpc
@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from garbagetruck.base.addresses import split_address
 from garbagetruck.cluster.access.issuing import Signed, make_api, write
 from garbagetruck.v1 import event_pb2
-from tests.end_to_end.client_drivers import Failed
+from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import Node, _Scripted, acquired, hang, nodes
+from tests.unit.client.fake_cluster import Node, _Scripted, abort, acquired, hang, nodes, unavailable
 
 LEASE = {"ttlMs": 3_600_000, "holder": "tester"}
 NOW = dt.datetime.now(dt.UTC)
@@ -100,6 +100,36 @@ async def test_watch_resumes_after_proxy_reset(driver):
             event.set()
         assert ([each["index"] for each in await driver("seen")], codes) == (list(arrived), [])
         await driver("disconnect")
+
+
+RESOLVER = """
+const addresses = ["127.0.0.2", "127.0.0.2", "127.0.0.1"].map((address) => ({ address, family: 4 }));
+require("node:dns").promises.lookup = async () => addresses;
+"""
+"""The shuffle of grpc-js 1.14 never puts the second address first, so this needs three."""
+
+
+@pytest.mark.long
+async def test_i15_a_name_leads_node_js_past_its_first_node(command_of, tmp_path, monkeypatch):
+    """Resolvers sort a name's addresses, so a node that is cut off may always come first."""
+
+    async def until_both_were_asked(request, context):
+        if not (first.calls and second.calls):
+            await abort(context, unavailable("NO_LEADER"))
+        return acquired()
+
+    command = command_of("node")
+    (tmp_path / "resolver.js").write_text(RESOLVER)
+    monkeypatch.setenv("NODE_OPTIONS", f"--require {tmp_path / 'resolver.js'}")
+    async with nodes(1) as (second,), ProcessDriver.running(*command) as driver, AsyncExitStack() as stack:
+        _, port = split_address(second.address)
+        first = Node(f"127.0.0.2:{port}")
+        await first.start()
+        stack.push_async_callback(first.stop)
+        for node in (first, second):
+            node.answer("Acquire", until_both_were_asked)
+        await driver("connect", f"localhost:{port}", timeoutMs=55_000)
+        assert (await driver("acquire", "a", **LEASE))["id"] == "lease-1"
 
 
 def authority(name, issuer=None):

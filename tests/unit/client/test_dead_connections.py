@@ -7,14 +7,17 @@ import asyncio
 import gc
 from contextlib import suppress
 from typing import Any
+from unittest import mock
 
+import grpc.aio
 import pytest
 from google.protobuf.message import Message
 
 from garbagetruck.client import Truck, connect
 from garbagetruck.client.errors import DeadlineExceeded, GarbageTruckError
+from garbagetruck.v1 import lease_pb2
 from tests.support.silent_proxy import Between, behind
-from tests.unit.client.fake_cluster import Node, acquired, hang, truck_of, unavailable, world
+from tests.unit.client.fake_cluster import Node, abort, acquired, hang, truck_of, unavailable, world
 from tests.unit.client.idle_time import loop_ns
 from tests.unit.client.sessions import outlives, serve_session
 
@@ -103,6 +106,75 @@ async def test_i15_session_reconnects_past_partitioned_node(three: list[Node], r
     async with behind(three[:1]) as ways, truck_through(ways) as truck, truck.session(ttl=TTL_S, holder="h") as session:
         ways[0]._node = three[1]  # for new connections
         assert await outlives(session, beats, 1)
+
+
+class Balancer:
+    """Gives each new connection to the next of these nodes, and then all to the last."""
+
+    def __init__(self, *turns: Node) -> None:
+        self.turns = list(turns)
+
+    @property
+    def address(self) -> str:
+        return (self.turns.pop(0) if len(self.turns) > 1 else self.turns[0]).address
+
+
+async def test_i15_session_outlasts_unlucky_balancer(three: list[Node]) -> None:
+    """A node that is cut off keeps a call waiting, and a new connection may lead to it again."""
+    cut_off, serving, _ = three
+    serve_session(cut_off, 4_000)
+    cut_off.answer("RenewSession", hang)
+    beats = serve_session(serving, 4_000)
+    async with (
+        behind([Balancer(*[cut_off] * 4, serving)]) as ways,
+        truck_through(ways) as truck,
+        truck.session(ttl=4, holder="h") as session,
+    ):
+        assert await outlives(session, beats, 1)
+    assert len(cut_off.requests("RenewSession")) == 4
+
+
+@pytest.mark.parametrize("leases", [1, 2], ids=["alone", "in a batch"])
+async def test_i15_renewal_outlasts_unlucky_balancer(three: list[Node], leases: int) -> None:
+    """This is how `lease exec` renews."""
+    cut_off, serving, _ = three
+    cut_off.answer("Renew", hang)
+    cut_off.answer("BatchRenew", hang)
+    serving.answer("Renew", lease_pb2.RenewResponse(remaining_ms=4_000))
+    serving.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[4_000] * leases))
+    async with behind([Balancer(*[cut_off] * 4, serving)]) as ways, truck_through(ways) as truck:
+        left_s = await asyncio.gather(*(truck.renew(f"lease-{each}", timeout=3) for each in range(leases)))
+    assert min(left_s) > 3
+
+
+async def test_i1_slow_heartbeats_keep_a_session(node: Node) -> None:
+    """Each answer comes after several further attempts have begun."""
+    beats = serve_session(node, TTL_MS)
+
+    async def slow(request: Any, context: Any) -> Message:
+        await asyncio.sleep(TTL_S * 0.4)
+        return await beats(request, context)
+
+    node.answer("RenewSession", slow)
+    async with truck_of([node], loop_ns) as truck, truck.session(ttl=TTL_S, holder="h") as session:
+        assert await outlives(session, beats, 3)
+
+
+async def test_i15_a_name_leads_to_each_of_its_nodes(three: list[Node]) -> None:
+    """Resolvers sort a name's addresses, so a node that is cut off may always come first."""
+    first, second, _ = three
+
+    async def until_both_were_asked(request: Any, context: Any) -> Message:
+        if not (first.calls and second.calls):
+            await abort(context, unavailable("NO_LEADER", retry_after_ms=100))
+        return acquired()
+
+    for node in (first, second):
+        node.answer("Acquire", until_both_were_asked)
+    channel, resolved = grpc.aio.insecure_channel, f"ipv4:{first.address},{second.address}"
+    with mock.patch.object(grpc.aio, "insecure_channel", lambda _, options: channel(resolved, options)):
+        async with connect("nodes:7400", world=world(loop_ns)) as truck:
+            assert (await truck.acquire("a", holder="h", ttl=30, timeout=15)).id == "lease-1"
 
 
 async def test_a_busy_node_gets_no_new_connection(node: Node) -> None:
