@@ -315,6 +315,10 @@ def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a m
 # -- The output of `explain` -------------------------------------------------------------------------------------------
 
 UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000))
+TICKET_HOLDER = "garbagetruck/ticket"
+TRASH_MAY_DIFFER = (
+    "The cluster does not learn of a restore or a purge. To see what is there now: garbagetruck trash list --root ROOT"
+)
 
 
 def story_fields(name: str, story: Story) -> shapes.Fields:
@@ -347,6 +351,8 @@ def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
 
 def story_lines(name: str, story: Story) -> list[str]:
     lines = [f"{name}: {story.summary}"]
+    if any(each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None):
+        lines += [TRASH_MAY_DIFFER]
     if story.kept:
         when = story.kept_wall_ms and f" on {_local(story.kept_wall_ms)}"
         lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {ERASING}"]
@@ -403,6 +409,8 @@ def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
 
 
 def _describe_renewal(lease: LeaseSummary, clock_ms: int) -> str:
+    if lease.holder == TICKET_HOLDER:
+        return f"ends in {_about(lease.remaining_ms)}, or when a take_over block completes"
     ends = f"ends in {_about(lease.remaining_ms)} unless it is renewed"
     if not lease.renewed_ms:
         return ends

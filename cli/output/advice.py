@@ -14,7 +14,7 @@ from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation
 
 TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
 """For a message about many resources."""
-ERASING = "To erase what was kept, run `lease acquire --unkeep`."
+ERASING = "To erase what was kept, delete it yourself, or run `lease acquire --unkeep`."
 """For a message about one resource, which `completed` fills in."""
 UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
 """The cluster remembers a keep, but not the cleanup of what was kept."""

@@ -16,7 +16,7 @@ const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the ac
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
-const USED_BEFORE = "was used before; each receiver needs its own handOver";
+const USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own handOver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;

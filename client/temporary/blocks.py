@@ -56,6 +56,7 @@ LOOK_UPS_MAX = 3
 MODE_MAX = 0o7777
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
+USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own hand_over"
 NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
@@ -385,7 +386,7 @@ class Existing(Temporary):
                 if found.resource:
                     await self._acquire(found.resource, existing=True, generation=found.generation, ticket=self._ticket)
                 if found.ticket_was_used:
-                    logger.warning("the ticket of %s was used before; each receiver needs its own hand_over", location)
+                    logger.warning("the ticket of %s %s", location, USED_BEFORE)
                 return found.place
         raise AssertionError("the last look raises or returns")
 

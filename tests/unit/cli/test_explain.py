@@ -8,6 +8,7 @@ import pytest
 from garbagetruck.cli.commands.resource import story_fields, story_lines
 from garbagetruck.cli.output.events import detail_of
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
+from garbagetruck.cluster.machine.model import TICKET_HOLDER
 from tests.unit.cli.running import fields, output_of
 
 CLOCK_MS = 1_000_000
@@ -51,6 +52,11 @@ def test_text_shows_lease_renewal_and_end() -> None:
     assert "  ann  l2  token 7  session s1 renewed 10s ago, ends in 20s unless it is renewed" in lines
     assert "  ann  l3  token 7  expired 45s ago, 9m after it was acquired" in lines
     assert "  ann  l4  token 7  expired 45s ago" in lines
+
+
+def test_ticket_is_not_said_to_be_renewed() -> None:
+    ticket = replace(lease("l1", renewed_ms=CLOCK_MS - 3_400), holder=TICKET_HOLDER)
+    assert story_lines("r", story((ticket,)))[-1].endswith("  ends in 26s, or when a take_over block completes")
 
 
 def test_cleaned_resource_shows_no_grace() -> None:

@@ -77,6 +77,11 @@ async def test_i13_every_report_shows_trash(api):
     assert "1 deleted (1 into a trash)" in await output_of(api, "status")
 
 
+async def test_i13_explain_says_who_knows_the_trash(api):
+    await trashed(api, "reel.txt", 1_800_000_000_000)
+    assert "garbagetruck trash list --root ROOT\n" in await output_of(api, "resource explain reel.txt")
+
+
 @pytest.mark.parametrize(("chosen", "exits"), [("reel.txt", 4), ("--prefix reel", 0)])
 async def test_cleanup_now_warns_of_trashed_files(api, chosen, exits):
     await trashed(api, "reel.txt", 1_800_000_000_000)
