@@ -18,9 +18,14 @@ RUN_S_MAX = 300
 TABLE = "".join(f"{number},{number**2}\n" for number in range(1000)).encode()
 STOPS = '''
 """A stage that reaches a stop named in STOPS announces that in a file, and waits for the test's order there."""
-import gzip, os, time
+import contextlib, gzip, os, time
 from pathlib import Path
+from dagster._core.storage import local_compute_log_manager as capturing
 from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager as Storage
+
+# The tests read the log. Dagster relays it through `tail`, which it may kill before a stage's last lines have passed.
+assert capturing.mirror_stream_to_file
+capturing.mirror_stream_to_file = lambda *_: contextlib.nullcontext()
 
 def stop(name):
     if name in os.environ["STOPS"].split(","):
