@@ -197,7 +197,8 @@ THINGS = ("a/tracked", "a/kept", "a/invalid", "b/used", "b/young", "b/unexplaine
 
 def _unpack(name, without=()):
     with tarfile.open(RELEASED / "afb48807" / name) as packed:
-        packed.extractall(members=(each for each in packed if not each.name.endswith(without)), filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has none
+        packed.extractall(members=(each for each in packed if not each.name.endswith(without)))
 
 
 @cache
