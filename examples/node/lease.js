@@ -2,7 +2,7 @@
 //
 // Start `garbagetruck up` in another terminal. Then, in this folder or a copy of it:
 //
-//   npm pack "$(garbagetruck docs client/node --path)"
+//   CLIENT=$(garbagetruck docs client/node --path) && npm pack "$CLIENT"
 //   npm install ./garbagetruck-cluster-0.4.0.tgz
 //   node lease.js
 //

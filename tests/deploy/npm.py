@@ -24,6 +24,6 @@ def install_example(example, script, folder):
     """Copy an example to `folder`, and run the npm commands of its script's first comment."""
     left_behind = shutil.ignore_patterns("node_modules", "package-lock.json", "*.tgz")
     shutil.copytree(ROOT / example, folder, ignore=left_behind, dirs_exist_ok=True)
-    shell(*re.findall(r"(?m)^//   (npm .*)", (folder / script).read_text()), cwd=folder)
+    shell(*re.findall(r"(?m)^//   (.*\bnpm .*)", (folder / script).read_text()), cwd=folder)
     assert (folder / "package.json").read_text() == (ROOT / example / "package.json").read_text()
     return folder

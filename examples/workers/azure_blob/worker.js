@@ -5,7 +5,7 @@
 //
 // In this folder or a copy of it:
 //
-//   npm pack "$(garbagetruck docs client/node --path)"
+//   CLIENT=$(garbagetruck docs client/node --path) && npm pack "$CLIENT"
 //   npm install ./garbagetruck-cluster-0.4.0.tgz
 //   AZURE_STORAGE_CONNECTION_STRING=… node worker.js CONTAINER
 //
