@@ -1,5 +1,6 @@
 """The light distribution, installed as docs/learn/install.md says, and both distributions on other systems."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.first_run import up_with_tls
 from tests.deploy.environments import build_wheel, versions, virtual_environment
 from tests.deploy.files import run
+from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
 
@@ -112,6 +114,50 @@ def test_both_together_and_then_one(kept, tmp_path):
     assert isolated(python, "-c", "from garbagetruck import connect").returncode == 0
     assert (isolated(python, "-c", FIXTURE).returncode == 0) == (kept == "cluster")
     shutil.rmtree(tmp_path)
+
+
+def uv(project, *arguments):
+    """Run uv with the index that pip uses, and a cache beside the project."""
+    index = isolated(sys.executable, "-m", "pip", "config", "get", "global.index-url").stdout.strip()
+    variables = {"UV_CACHE_DIR": str(project.parent / "cache"), "UV_PYTHON": sys.executable, "UV_DEFAULT_INDEX": index}
+    inherited = {name: value for name, value in os.environ.items() if name not in {"PYTHONPATH", "VIRTUAL_ENV"}}
+    run(
+        program("uv"), *arguments, cwd=project, env=inherited | {name: each for name, each in variables.items() if each}
+    )
+
+
+@pytest.fixture(scope="module")
+def uv_project(tmp_path_factory):
+    """An application with the page's settings, which needs the light client, and the full package for its tests."""
+    folder = tmp_path_factory.mktemp("uv")
+    (project := folder / "application").mkdir()
+    (settings,) = re.findall(r"(?ms)^```toml\n(.*?)^```", PAGE)
+    table = '[project]\nname = "application"\nversion = "1"\nrequires-python = ">=3.11"\n'
+    (project / "pyproject.toml").write_text(table + settings)
+    for source, flags in (("its git address", ()), ("git", ("--dev",))):
+        requirement = re.search(rf'\| {source} \| `pip install "(.*)"`', PAGE)[1]
+        uv(project, "add", "--no-sync", *flags, requirement.replace("$REPOSITORY", f"file://localhost{ROOT}"))
+    yield project
+    shutil.rmtree(folder)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("sync", "sync --no-dev", "sync"),
+        ("sync --no-dev", "sync", "sync --no-dev"),
+        ("run true", "sync --no-dev --frozen", "run --no-dev true"),
+    ],
+    ids=", ".join,
+)
+def test_light_client_survives_uv_sync(lines, uv_project):
+    shutil.rmtree(uv_project / ".venv", ignore_errors=True)
+    python = uv_project / ".venv/bin/python"
+    for line in lines:
+        uv(uv_project, *line.split())
+        imported = isolated(python, "-c", "from garbagetruck import connect, temp_dir")
+        assert imported.returncode == 0, f"after uv {line}: {imported.stderr}"
+        assert (isolated(python, "-c", FIXTURE).returncode == 0) == ("--no-dev" not in line)
 
 
 @pytest.mark.parametrize("platform", ["aarch64-apple-darwin", "x86_64-pc-windows-msvc"])
