@@ -31,20 +31,23 @@ YEARS = "3650d"
 HANDLERS = f'[handlers.app]\nkind = "file"\nroots = ["{{}}"]\ndirectories = true\ntrash = "{YEARS}"\n'
 DAYS_S = 20 * 86_400.0
 LISTS = ("lease list", "session list", "resource list", "resource list -n media", "cleanup list")
-CHANGING = re.compile(r"remaining_ms|due_in_ms|due_ms|revision|blocked_by|blocked_because|feature_level|version")
+CHANGING = re.compile(
+    r"remaining_ms|due_in_ms|due_ms|revision|blocked_by|blocked_because|description|feature_level|version"
+)
 """Fields that follow the time or the running version."""
 
 
 class Up:
-    """The cluster in `work`. With a folder `root` there, it has a trash and a history, too."""
+    """The cluster in `work`. With a folder `root` there, it has a trash and a history, too. `flags` go to `up`."""
 
-    def __init__(self, work, base_port):
-        self.root, self._work, self._base_port = work / "root", work, base_port
+    def __init__(self, work, base_port, *flags):
+        self.root, self.files = work / "root", work / "cluster/files"
+        self._work, self._flags = work, ["--base-port", str(base_port), *flags]
         self.endpoint = f"127.0.0.1:{base_port + 1}"
 
     @contextmanager
     def running(self):
-        line = [*GARBAGETRUCK, "up", "--data-dir", self._work / "cluster", "--base-port", str(self._base_port)]
+        line = [*GARBAGETRUCK, "up", "--data-dir", self._work / "cluster", *self._flags]
         if self.root.exists():
             (self._work / "handlers.toml").write_text(HANDLERS.format(self.root))
             line += ["--storage", "folder", "--handlers", self._work / "handlers.toml"]
@@ -74,11 +77,27 @@ class Up:
             ]
         return _steady(said)
 
+    def pack(self, path):
+        packing = ["--sparse", "--xattrs", "--exclude=*.log", "--owner=0", "--group=0"]
+        subprocess.run(["tar", "-czf", path.resolve(), *packing, "-C", self._work, "."], check=True)
+
+    def unpack(self, path):
+        subprocess.run(["tar", "--no-same-owner", "--xattrs", "-xzf", path, "-C", self._work], check=True)
+
 
 def _steady(value):
     if isinstance(value, dict):
         return {key: _steady(each) for key, each in value.items() if not CHANGING.fullmatch(key)}
     return list(map(_steady, value)) if isinstance(value, list) else value
+
+
+def restricted(now, then):
+    """`now` without the fields that later versions have added."""
+    if isinstance(now, dict) and isinstance(then, dict):
+        return {key: restricted(each, then[key]) for key, each in now.items() if key in then}
+    if isinstance(now, list) and isinstance(then, list) and len(now) == len(then):
+        return list(map(restricted, now, then))
+    return now
 
 
 async def _lease(endpoint):
@@ -132,8 +151,7 @@ def write(record, base_port):
             _fill(up)
             time.sleep(3)  # the orphans fall due, and the storage catches up
             (record / "cluster.json").write_text(json.dumps(up.said(), sort_keys=True) + "\n")
-        packing = ["--sparse", "--xattrs", "--exclude=*.log", "--owner=0", "--group=0"]
-        subprocess.run(["tar", "-czf", record.resolve() / "cluster.tgz", *packing, "-C", work, "."], check=True)
+        up.pack(record / "cluster.tgz")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """Run every command that prints JSON, and write the record of what the release printed.
 
-The record is written once, by the release's own code, and never again. Unpack a `git archive` of the release, copy this
-file and the release's `api.binpb` into it, and run `PYTHONPATH=$PWD python -m tests.released.commands` there. A case
-that is added later gets its line in the same way; the other lines must come out as they were.
+A record is written once, by the release's own code, and never again. Add the release to `RELEASES`, with the cases of
+its new commands and flags. Unpack a `git archive` of it, copy this file and the release's folder into it, and run
+`PYTHONPATH=$PWD python -m tests.released.commands COMMIT` there. A case that is added later gets its line in the same
+way; the other lines must come out as they were.
 
 Commands call a server whose answers are made from the release's descriptors, so later fields do not change them.
 It must not know more of the product than the command line.
@@ -35,9 +36,6 @@ from garbagetruck.cli.app import app
 from garbagetruck.cluster.api.parsing import is_repeated
 
 RELEASED = Path(__file__).parent
-RECORD = RELEASED / "9c829873/commands.jsonl"
-API = descriptor_pb2.FileDescriptorSet.FromString(RECORD.with_name("api.binpb").read_bytes())
-MESSAGES = message_factory.GetMessages(API.file)
 WALL_MS = 1_700_000_000_000
 MUTANT = "tokens-repeat-themselves"
 """Any mutant that is caught quickly."""
@@ -64,6 +62,12 @@ class Case:
 # -- The server --------------------------------------------------------------------------------------------------------
 
 
+@cache
+def _messages(release):
+    api = descriptor_pb2.FileDescriptorSet.FromString((RELEASED / release / "api.binpb").read_bytes())
+    return message_factory.GetMessages(api.file)
+
+
 class Answers(grpc.GenericRpcHandler):
     """Answers every method, and a stream with one message.
 
@@ -72,21 +76,22 @@ class Answers(grpc.GenericRpcHandler):
     bare: nothing is set.
     """
 
-    def __init__(self, case, address):
-        self.variant = case.variant
+    def __init__(self, release, case, address):
+        self.messages, self.variant = _messages(release), case.variant
         # Clients dial `api`, so it is this server.
         own = {} if case.variant == "empty" else {"Member.api": address, "NodeStatus.api": address}
         self.given = own | case.given
 
     def service(self, details):
         service, name = details.method[1:].split("/")
-        method = MESSAGES["garbagetruck.v1.Lease"].DESCRIPTOR.file.pool.FindMethodByName(f"{service}.{name}")
+        method = self.messages["garbagetruck.v1.Lease"].DESCRIPTOR.file.pool.FindMethodByName(f"{service}.{name}")
 
         def answer(request, context):
             if name in self.given:
                 context.abort(self.given[name], "refused")
-            fields = self.message(method.output_type, "", MESSAGES[method.input_type.full_name].FromString(request))
-            return MESSAGES[method.output_type.full_name](**fields).SerializeToString()
+            asked = self.messages[method.input_type.full_name].FromString(request)
+            fields = self.message(method.output_type, "", asked)
+            return self.messages[method.output_type.full_name](**fields).SerializeToString()
 
         if method.server_streaming:
             return grpc.unary_stream_rpc_method_handler(lambda *call: iter([answer(*call)]))
@@ -133,11 +138,11 @@ def _number(path):
 
 
 @contextmanager
-def _serving(case):
+def _serving(release, case):
     with ThreadPoolExecutor(4) as threads:
         server = grpc.server(threads)
         address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-        server.add_generic_rpc_handlers([Answers(case, address)])
+        server.add_generic_rpc_handlers([Answers(release, case, address)])
         server.start()
         try:
             yield address
@@ -157,8 +162,12 @@ def _errors(*reasons):
 
 def _each_value(message, name):
     """An item for each value of an enum, and for one that a later version may add."""
-    values = MESSAGES[f"garbagetruck.v1.{message}"].DESCRIPTOR.fields_by_name[name].enum_type.values
-    return [{name: number} for number in range(len(values) + 1)]
+
+    def items(request):
+        kind = request.DESCRIPTOR.file.pool.FindMessageTypeByName(f"garbagetruck.v1.{message}")
+        return [{name: number} for number in range(len(kind.fields_by_name[name].enum_type.values) + 1)]
+
+    return items
 
 
 def _tasks(request):
@@ -269,11 +278,11 @@ def _inputs(address):
 # -- Running a case ----------------------------------------------------------------------------------------------------
 
 
-def run(case):
+def run(release, case):
     """Return the exit code and the JSON documents. Changes the folder and the environment meanwhile."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory())).resolve()
-        address = stack.enter_context(_serving(case))
+        address = stack.enter_context(_serving(release, case))
         stack.enter_context(chdir(folder))
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
         if not case.types_only:  # bench and chaos start clusters of their own
@@ -457,7 +466,7 @@ trash restore --root files --all
 trash restore --root files file --dry-run
 trash restore --root files missing
 """
-CASES = [
+CASES_OF_0_3 = [
     *(case for line in READS.strip().splitlines() for case in _variants(line)),
     *(case for line in CHANGES.strip().splitlines() for case in _variants(line, variants=FILLED)),
     *map(Case, ONCE.strip().splitlines()),
@@ -541,6 +550,37 @@ CASES = [
     Case("bench --scenario acquire --operations 20", types_only=True, long=True),
 ]
 
+TIMED = HELD | {"HoldResponse.hold_id": "audit", "HoldResponse.timed": True}
+FOLDER = {
+    "FindFolderResponse.place": lambda _: {"root": str(Path.cwd())},
+    "FindFolderResponse.cleanup": {"handler": "file", "parameters": {"path": ""}},
+    "FindFolderResponse.name_parameter": "path",
+    "FindFolderResponse.cleaner_uid": 0,
+}
+HOST = "web-0123456789abcdef"
+ON_HOST = ONE_STEP | {"Resource.cleanup": {"parameters": {"host": HOST}}, "Resource.target": "worker:scratch"}
+UNUSED = ON_HOST | {"Resource.holds": [], "Resource.leases": [], "Resource.lease_count": 0}
+NEW_IN_0_4 = [
+    *_variants("handler accept file --yes"),
+    *_variants("cleanup history --cause expired", {"ListHistoryResponse.with_causes": True}),
+    Case("cleanup history", "causes", {"ListHistoryResponse.rows": _each_value("HistoryRow", "cause")}),
+    *_variants("cleanup preview --label team=a", {"PreviewResponse.with_timers": True}),
+    *_variants("resource hold r --for 7d --reason why", TIMED, FILLED),
+    Case("resource get r", "endless hold", {"Hold.until_ms": 0, "Hold.until_wall_ms": 0}),
+    Case(f"cleanup discard --host {HOST} --dry-run", given=UNUSED),
+    Case(f"cleanup discard --host {HOST} --reason why --yes", given=UNUSED),
+    Case(f"cleanup discard --host {HOST} --reason why --yes", "held", ON_HOST, ("message",)),
+    Case("lease acquire r --ttl 1m --holder h --cleanup file:path=r --unkeep-all", given=ACTIVE, masked=CLOCK),
+    Case("lease exec r --ttl 1m --cleanup file:path=r --unkeep-all -- echo [1]", given=ACTIVE, long=True),
+    Case("status --safe-to-stop", given=HEALTHY | ADVICE),
+    Case("status --safe-to-stop", "unsafe", HEALTHY | ADVICE | {"Quorum.safe_to_stop": False}),
+    Case("run -- echo [1]", given=ACTIVE | FOLDER, long=True),
+    Case("worker previews --kill-after 2s -- true", given=TASK, long=True),
+    Case("worker s --root host --trash 7d --free-space-min 1MB", given=TASK, masked=("trash_until_at",), long=True),
+]
+RELEASES = {"9c829873": CASES_OF_0_3, "23adda1e": CASES_OF_0_3 + NEW_IN_0_4}
+"""The cases in each release's record."""
+
 
 # -- The record --------------------------------------------------------------------------------------------------------
 
@@ -552,12 +592,16 @@ def _commands_with_output(command, path=()):
         yield " ".join(path)
 
 
-def write():
+def record_of(release):
+    return RELEASED / release / "commands.jsonl"
+
+
+def write(release):
     """The first line lists the commands that take `-o`. Each further line is a case."""
     lines = [sorted(_commands_with_output(typer.main.get_command(app)))]
-    lines += [{"case": case.name, **run(case)} for case in CASES]
-    RECORD.write_text("".join(json.dumps(each) + "\n" for each in lines))
+    lines += [{"case": case.name, **run(release, case)} for case in RELEASES[release]]
+    record_of(release).write_text("".join(json.dumps(each) + "\n" for each in lines))
 
 
 if __name__ == "__main__":
-    write()
+    write(sys.argv[1])

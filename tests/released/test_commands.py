@@ -1,17 +1,28 @@
-"""Every command prints the JSON that the release printed, and ends with the same exit code.
+"""Every command prints the JSON that each release printed, and ends with the same exit code.
 
 A later version may add keys, and change their order. A key that the release printed for the same line with other
 answers is not new, so it must still be left out where the release left it out.
 """
 
 import json
+from functools import cache
 
 import pytest
 
-from tests.released.commands import CASES, RECORD, run
+from tests.released.commands import RELEASES, record_of, run
 
-COMMANDS, *LINES = map(json.loads, RECORD.read_text().splitlines())
-RECORDED = {each["case"]: {"exit": each["exit"], "json": each["json"]} for each in LINES}
+CASES = [
+    pytest.param(release, each, id=f"{release} {each.name}", marks=[pytest.mark.long] if each.long else [])
+    for release, cases in RELEASES.items()
+    for each in cases
+]
+
+
+@cache
+def read(release):
+    """The commands that take `-o`, and the result of each case by its name."""
+    commands, *lines = map(json.loads, record_of(release).read_text().splitlines())
+    return commands, {each["case"]: {"exit": each["exit"], "json": each["json"]} for each in lines}
 
 
 def paths_in(value, path=()):
@@ -26,20 +37,23 @@ def only(known, value, path=()):
     return [only(known, each, path) for each in value] if isinstance(value, list) else value
 
 
-@pytest.mark.parametrize(
-    "case", [pytest.param(each, id=each.name, marks=[pytest.mark.long] if each.long else []) for each in CASES]
-)
-def test_json_matches_release(case):
-    known = paths_in([RECORDED[each.name] for each in CASES if each.line == case.line])
+@pytest.mark.parametrize(("release", "case"), CASES)
+def test_json_matches_release(release, case):
+    _, recorded = read(release)
+    known = paths_in([recorded[each.name] for each in RELEASES[release] if each.line == case.line])
+    now, then = only(known, run(release, case)), recorded[case.name]
     # As text, because 1 equals both 1.0 and True.
-    now, then = (json.dumps(each, indent=1, sort_keys=True) for each in (only(known, run(case)), RECORDED[case.name]))
-    assert now == then
+    assert json.dumps(now, indent=1, sort_keys=True) == json.dumps(then, indent=1, sort_keys=True)
 
 
-def test_every_command_has_a_case():
-    printing = [each.line for each in CASES if RECORDED[each.name]["json"]]
-    assert [name for name in COMMANDS if not any(f"{line} ".startswith(f"{name} ") for line in printing)] == []
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_command_has_a_case(release):
+    commands, recorded = read(release)
+    printing = [each.line for each in RELEASES[release] if recorded[each.name]["json"]]
+    assert [name for name in commands if not any(f"{line} ".startswith(f"{name} ") for line in printing)] == []
 
 
-def test_every_recorded_case_runs():
-    assert sorted(each.name for each in CASES) == sorted(RECORDED)
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_recorded_case_runs(release):
+    _, recorded = read(release)
+    assert sorted(each.name for each in RELEASES[release]) == sorted(recorded)

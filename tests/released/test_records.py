@@ -18,7 +18,7 @@ from garbagetruck.cli.app import app
 from tests.released.records import database, machine_of_node, node_with, state_of, states_of_copy
 from tests.support.one_node import prepared, running, until_cleaned
 
-LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8}
+LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8, "23adda1e": 9}
 """The highest feature level in each record's log. Level 6 adds only restores, which no record has."""
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/node.tgz"))
 assert {record.name for record in RECORDS} == LEVELS_USED.keys()
