@@ -2,6 +2,9 @@
 
 import asyncio
 import itertools
+import os
+import subprocess
+import sys
 
 import pytest
 
@@ -10,9 +13,16 @@ from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.support.waiting import eventually
 
-VERSIONS = {"afb48807": "0.1.0", "9c829873": "0.3.0"}
+VERSIONS = {"afb48807": "0.1.0", "9c829873": "0.3.0", "23adda1e": "0.4.0"}
+WITHOUT_TICKETS = {"0.1.0", "0.3.0"}
 WRITERS = 4
 DAY_S = 86_400.0
+HAND_OVER = """
+import garbagetruck
+with garbagetruck.temp_file(prefix="queued") as file:
+    file.path.write_text(garbagetruck.__version__)
+    print(file.hand_over("1d"))
+"""
 
 
 @pytest.fixture(params=VERSIONS)
@@ -113,6 +123,22 @@ async def roll(cluster, truck, sources):
             await lead_and_compare(cluster, truck, leader)
 
 
+def tickets_of_release(cluster, sources):
+    """One ticket that the release's client got from the release's nodes, if that version has tickets."""
+    old, _ = sources
+    if old in WITHOUT_TICKETS:
+        return []
+    variables = {"PYTHONPATH": str(sources[old]), "GARBAGETRUCK_ENDPOINTS": cluster.endpoints}
+    return [subprocess.check_output([sys.executable, "-Pc", HAND_OVER], env=os.environ | variables, text=True).strip()]
+
+
+async def ticket_is_open_and_ends(truck, ticket, version):
+    assert len([each async for each in truck.list_leases(holder="garbagetruck/ticket")]) == 1
+    async with truck.take_over(ticket) as file:
+        assert file.path.read_text() == version
+    await eventually(lambda: not file.path.exists())
+
+
 async def keeps_wait_for_their_budget(cluster, truck):
     async def keep_and_lease_again(name):
         (cluster.files / name).touch()
@@ -134,6 +160,8 @@ async def keeps_wait_for_their_budget(cluster, truck):
 @pytest.mark.timeout(600)
 async def test_i3_mixed_versions_compute_same_state(cluster, sources):
     await cluster.until_all_serve()
+    old, _ = sources
+    tickets = await asyncio.to_thread(tickets_of_release, cluster, sources)
     async with (
         garbagetruck.connect(cluster.endpoints, timeout=30) as truck,
         truck.session(holder="indexer", ttl=60.0) as session,
@@ -148,6 +176,8 @@ async def test_i3_mixed_versions_compute_same_state(cluster, sources):
         print(f"{len(load.staying)} files stayed, and {len(load.going)} were deleted")
         assert load.going
         assert {each.name for each in cluster.files.glob("file-*")} == load.staying
-        if "0.1.0" in sources:
+        for ticket in tickets:
+            await ticket_is_open_and_ends(truck, ticket, old)
+        if old == "0.1.0":
             await keeps_wait_for_their_budget(cluster, truck)
     assert all(len(set(each.values())) == 1 for each in (await cluster.digests_by_index(wanted=1)).values())
