@@ -26,8 +26,8 @@ from garbagetruck.cli.app import app
 from garbagetruck.v1 import lease_pb2, lease_pb2_grpc
 
 GARBAGETRUCK = [sys.executable, "-c", "from garbagetruck.cli.main import main; main()"]
-YEARS = "3650d"
-"""Nothing in a record may expire."""
+YEARS, CENTURY = "3650d", "36500d"
+"""The longest that a trash and a history allow, because nothing in a record may expire."""
 HANDLERS = f'[handlers.app]\nkind = "file"\nroots = ["{{}}"]\ndirectories = true\ntrash = "{YEARS}"\n'
 DAYS_S = 20 * 86_400.0
 LISTS = ("lease list", "session list", "resource list", "resource list -n media", "cleanup list")
@@ -51,7 +51,7 @@ class Up:
         if self.root.exists():
             (self._work / "handlers.toml").write_text(HANDLERS.format(self.root))
             line += ["--storage", "folder", "--handlers", self._work / "handlers.toml"]
-        environ = os.environ | {"GARBAGETRUCK_STORAGE_HISTORY_RETENTION": YEARS}
+        environ = os.environ | {"GARBAGETRUCK_STORAGE_HISTORY_RETENTION": CENTURY}
         with subprocess.Popen(line, stdout=subprocess.PIPE, text=True, env=environ) as process:
             try:
                 assert process.stdout.readline().startswith("ready")
