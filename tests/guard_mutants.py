@@ -41,6 +41,11 @@ MUTANTS = {
         _nothing,
         "integration/cleanup/test_s3_unlisted.py::test_i13_minio_key_below_an_object_is_deleted",
     ),
+    "aiohttp-repeats-a-delete": (
+        "cluster.handlers.s3.connection.send_once",
+        lambda request, send: send(request),
+        "integration/cleanup/test_s3_answers.py::test_i8_failed_delete_is_not_resent[hang_up]",
+    ),
     "scan-trusts-its-parser": (
         "cli.scan.mentions.Mentions.place_of",
         lambda *_: "",

@@ -56,7 +56,7 @@ def _require_means(names: Sequence[str], target: str) -> None:
         raise UsageError("--target postgres runs only the scenario lifecycle")
     if target == "postgres" and find_spec("asyncpg") is None:
         raise UsageError("--target postgres needs the extra `postgres`; run `pip install asyncpg`")
-    if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("aiobotocore")):
+    if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("botocore")):
         raise UsageError("cleaning objects needs the program `minio` on the PATH, and the extra `s3`; install them")
     if target not in TARGETS:
         other = _version_of(target)

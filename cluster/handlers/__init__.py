@@ -4,8 +4,8 @@ This module has what the built-in handlers share. Plug-ins register theirs by en
 """
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from importlib.util import find_spec
 from typing import Generic, TypeVar
 
@@ -38,6 +38,20 @@ def require_extra(handler: str, module: str, extra: str) -> None:
     if find_spec(module) is None:
         problem = f"needs {module}, which is not installed"
         raise HandlerSettingsError(handler, "kind", problem, f"run pip install '.[{extra}]' in a checkout")
+
+
+@contextmanager
+def importing_libraries() -> Iterator[None]:
+    """For a handler's start. If a library fails only then, the node serves, and the handler still derives targets."""
+    try:
+        yield
+    except Exception as error:
+        raise AttemptError(import_problem(error)) from error
+
+
+def import_problem(error: Exception) -> str:
+    remedy = "install the tested versions with `pip install --requirement requirements.txt .` in a checkout"
+    return f"a library cannot be imported: {type(error).__name__}: {error}; {remedy}"
 
 
 def check_plain_name(handler: str, option: str, name: str) -> None:

@@ -8,6 +8,7 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import chain
@@ -44,6 +45,21 @@ class RunBlocking(Protocol):
 async def run_directly(call: Callable[[], ResultT]) -> ResultT:
     """Run it on the event loop: for the simulator and for tests."""
     return call()
+
+
+async def run_in_daemon_thread(call: Callable[[], ResultT]) -> ResultT:
+    """For a rare call that may hang: it takes no thread from a pool, and does not keep the process from ending."""
+    outcome: Future[ResultT] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(call())
+        except Exception as error:  # noqa: BLE001 - it goes to the caller
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="handler-call", daemon=True).start()
+    return await asyncio.wrap_future(outcome)
 
 
 class OneAtATime:

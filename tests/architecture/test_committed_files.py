@@ -1,10 +1,13 @@
 """What is committed belongs to the project alone: no machine, no index and no person's folder shows in it."""
 
 import re
+import tomllib
+from itertools import chain
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from tests.architecture.checkout import ROOT, committed_paths, committed_texts, project_table
 
@@ -44,13 +47,7 @@ def test_requirements_are_exact_pins(name: str) -> None:
         assert re.fullmatch(r"#.*|[a-z0-9][a-z0-9.-]*==[0-9][0-9a-z.+]*(; sys_platform != 'win32')?", line), line
 
 
-def test_pins_satisfy_declared_requirements() -> None:
-    table = project_table()
-    asked = [
-        *table["project"]["dependencies"],
-        *(line for extra in table["project"]["optional-dependencies"].values() for line in extra),
-        *(line for group in table["dependency-groups"].values() for line in group),
-    ]
+def pinned():
     pins = {}
     for file_name in REQUIREMENTS_FILES:
         for line in (ROOT / file_name).read_text(encoding="utf-8").splitlines():
@@ -58,6 +55,30 @@ def test_pins_satisfy_declared_requirements() -> None:
                 name, version = line.partition(";")[0].split("==")
                 assert name not in pins, f"{name} is pinned twice"
                 pins[name] = version
+    return pins
+
+
+def test_ceilings_admit_only_the_tested_series():
+    project, pins = project_table()["project"], pinned()
+    asked = map(Requirement, chain(project["dependencies"], *project["optional-dependencies"].values()))
+    ceilings = {each.name: bound.version for each in asked for bound in each.specifier if bound.operator == "<"}
+    tested = {name: Version(pins[name]) for name in ("botocore", "lightkube", "typer")}
+    assert ceilings == {name: f"{each.major}.{each.minor + 1}" for name, each in tested.items()}
+
+
+def test_light_client_has_no_ceiling():
+    asked = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]["dependencies"]
+    assert {bound.operator for each in asked for bound in Requirement(each).specifier} == {">="}
+
+
+def test_pins_satisfy_declared_requirements() -> None:
+    table = project_table()
+    asked = [
+        *table["project"]["dependencies"],
+        *(line for extra in table["project"]["optional-dependencies"].values() for line in extra),
+        *(line for group in table["dependency-groups"].values() for line in group),
+    ]
+    pins = pinned()
     unserved = [
         line
         for line in asked

@@ -72,8 +72,8 @@ class World:
             return not [each async for each in self.truck.resources.list()]
 
         await eventually(is_idle, 120, period_s=0.5)
-        versions = self.bucket.client.get_paginator("list_object_versions").paginate(Bucket=self.bucket.name)
-        objects = {int(each["Key"].split("/")[1]) async for page in versions for each in page.get("Versions", ())}
+        versions = self.bucket.client.blocking.get_paginator("list_object_versions").paginate(Bucket=self.bucket.name)
+        objects = {int(each["Key"].split("/")[1]) for page in versions for each in page.get("Versions", ())}
         return dict(await self.database.fetch("SELECT id, state FROM uploads")), objects
 
 

@@ -8,8 +8,8 @@ from garbagetruck.cluster.handlers.s3.options import read_s3_options
 
 
 def s3_handler(options: Mapping[str, object], name: str) -> Handler:
-    """The factory, which imports the extra only when it is needed. Raises `HandlerSettingsError`."""
-    require_extra(name, "aiobotocore", "s3")
+    """The factory, which imports aiohttp only for a node that needs it. Raises `HandlerSettingsError`."""
+    require_extra(name, "botocore", "s3")
     from garbagetruck.cluster.handlers.s3.handler import S3Handler
 
     return S3Handler(name, read_s3_options(name, options))

@@ -7,7 +7,7 @@ Invariants:
 - An attempt's objects are sent only if that attempt may still proceed (I8).
 - A bucket whose batch or probe has failed gets none for `PAUSE_S`, and is then probed again.
 
-Must not know: aiobotocore, claims. Runs on one event loop.
+Must not know: botocore, claims. Runs on one event loop.
 """
 
 import asyncio

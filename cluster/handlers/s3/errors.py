@@ -1,12 +1,12 @@
 """How a request to an S3 store fails, and what each of the store's error codes means.
 
-Must not know: aiobotocore, claims.
+Must not know: claims.
 """
 
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any
 
 from typing_extensions import override
 
@@ -67,17 +67,17 @@ class GoneError(StoreError):
     """What was named is not there: a success for a deletion, and an error for a list."""
 
 
-def refusal(operation: str, response: Any) -> StoreError:
-    """What an error that the store answered with means."""
-    details, metadata = response.get("Error", {}), response.get("ResponseMetadata", {})
-    code, status = str(details.get("Code", "")), metadata.get("HTTPStatusCode", 0)
+def refusal(
+    operation: str, details: Mapping[str, str], status: int = 0, headers: Mapping[str, str] | None = None
+) -> StoreError:
+    """What an error that the store answered with means. One in the answer to a batch has only details."""
+    code = details.get("Code", "")
     said = one_line(f"{operation}: {code}: {details.get('Message', '')}")
     if code in _GONE:
         return GoneError(said)
     if code in _CHANGED:
         return ChangedError(said, of_target=True)
-    headers = {name.title(): value for name, value in metadata.get("HTTPHeaders", {}).items()}
-    again_in_s = retry_after_s(headers, time.time())
+    again_in_s = retry_after_s(headers or {}, time.time())
     return StoreError(
         said,
         retryable=code not in _FOR_GOOD,

@@ -16,7 +16,7 @@ Invariants:
 - An empty list does not prove absence (I13). A key is looked up, and a prefix is listed again after its deletions.
 - One attempt removes at most `objects_max` objects, and as many uploads. With versions that bound is at least two.
 
-Must not know: aiobotocore.
+Must not know: botocore.
 """
 
 import asyncio
@@ -112,7 +112,7 @@ class S3Handler(BatchHandler):
     async def identify_stores(self) -> Mapping[str, str]:
         """A bucket has no id, so this only shows that the endpoint answers."""
         if time.monotonic() >= self._reach_at_s:
-            await self._connection.reach(self._stores[0].name)
+            await self._connection.send("head_bucket", self._stores[0].name)  # a refusal is an answer, too
             self._reach_at_s = time.monotonic() + REACH_EVERY_S
         return {}
 

@@ -9,7 +9,7 @@ Invariants:
 - A shared page confirms no absence (I13), and serves no place that its end may have cut.
 - What is shared was requested after the batch had formed, and serves no other batch.
 
-Must not know: aiobotocore, claims. Runs on one event loop.
+Must not know: botocore, claims. Runs on one event loop.
 """
 
 import asyncio

@@ -2,17 +2,16 @@
 
 Invariant: a probe touches only keys that no client can name.
 
-Must not know: aiobotocore, claims.
+Must not know: botocore, claims.
 """
 
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.s3.connection import StoreConnection
+from garbagetruck.cluster.handlers.s3.connection import Answer, Fields, StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import ChangedError, GoneError, StoreError, refusal
 from garbagetruck.cluster.handlers.s3.options import S3Options
 from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, Store
@@ -87,7 +86,7 @@ class Probes:
 
     async def _spares_object(self, delete: _Delete, bucket: str, key: str) -> bool:
         """Write an empty object, see whether a deletion with the wrong ETag is refused, and remove the object."""
-        written = await self._connection.request("put_object", Bucket=bucket, Key=key)
+        written = await self._connection.request("put_object", bucket, key)
         try:
             await delete(bucket, key, _NO_ETAG)
         except ChangedError:
@@ -96,19 +95,18 @@ class Probes:
             await self._remove_object(bucket, key, written)
         return False
 
-    async def _remove_object(self, bucket: str, key: str, written: Any) -> None:
+    async def _remove_object(self, bucket: str, key: str, written: Answer) -> None:
         """By its version, else as a cleanup would. The probe's answer holds even if the empty object has to stay."""
-        for argument, field in (("VersionId", "VersionId"), ("IfMatch", "ETag")):
-            if written.get(field):
+        for argument, header in (("versionId", "x-amz-version-id"), ("If-Match", "ETag")):
+            if value := written.headers.get(header):
                 with contextlib.suppress(StoreError):
-                    await self._store.deletion("delete_object", Bucket=bucket, Key=key, **{argument: written[field]})
+                    await self._store.deletion("delete_object", bucket, key, {argument: value})
                     return
 
     async def _delete_alone(self, bucket: str, key: str, etag: str) -> bool:
-        condition = {"IfMatch": etag} if etag else {}
-        answer = await self._store.deletion("delete_object", Bucket=bucket, Key=key, **condition)
-        if answer is not None and answer.get("DeleteMarker"):
-            await self._remove_marker(bucket, key, answer.get("VersionId"))
+        answer = await self._store.deletion("delete_object", bucket, key, {"If-Match": etag} if etag else {})
+        if answer is not None and answer.is_of_marker:
+            await self._remove_marker(bucket, key, answer.headers.get("x-amz-version-id"))
         return answer is not None
 
     async def _delete_in_batch(self, bucket: str, key: str, etag: str) -> bool:
@@ -120,15 +118,15 @@ class Probes:
         await self._remove_marker(bucket, key, deleted.get("DeleteMarkerVersionId"))
         return True
 
-    async def _batch_of_one(self, bucket: str, **named: str) -> Any:
+    async def _batch_of_one(self, bucket: str, **named: str) -> Fields:
         """Return the entry that calls the object deleted. Raises the object's own error, or a plain `StoreError`."""
         try:
-            answer = await self._connection.request("delete_objects", Bucket=bucket, Delete={"Objects": [named]})
+            answer = await self._store.batch_deletion(bucket, [named])
         except (ChangedError, GoneError) as error:  # of the whole request, so it shows nothing about a condition
             raise StoreError(str(error)) from None
-        match answer.get("Errors", []), answer.get("Deleted", []):
-            case [error], [] if error.get("Key") == named["Key"]:
-                raise refusal("delete_objects", {"Error": error})
+        match answer.entries["Error"], answer.entries["Deleted"]:
+            case [refused], [] if refused.get("Key") == named["Key"]:
+                raise refusal("delete_objects", refused)
             case [], [deleted] if deleted.get("Key") == named["Key"]:
                 return deleted
         raise StoreError("delete_objects: the answer is not about the object that was named")
@@ -136,7 +134,7 @@ class Probes:
     async def _remove_marker(self, bucket: str, key: str, version_id: str | None) -> None:
         if version_id:
             with contextlib.suppress(StoreError):  # the fence by ETag needs no right to delete versions
-                await self._store.deletion("delete_object", Bucket=bucket, Key=key, VersionId=version_id)
+                await self._store.deletion("delete_object", bucket, key, {"versionId": version_id})
 
 
 def _probe_key(prefix: str) -> str:

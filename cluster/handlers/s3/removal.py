@@ -7,7 +7,7 @@ Invariants:
 - A batch is only a shortcut. An object that it does not remove gets a request of its own, whose answer counts. Only a
   request to slow down is final.
 
-Must not know: aiobotocore, how a place is listed.
+Must not know: botocore, how a place is listed.
 """
 
 import asyncio

@@ -7,21 +7,24 @@ Invariants:
   `a/b` and `a.b`. `of_key` and `below` add looks of another kind.
 - Something counts as deleted or gone only if the store says so of exactly that key and version (I13).
 
-Must not know: aiobotocore, claims, which things may be removed. Runs on one event loop.
+Must not know: botocore, claims, which things may be removed. Runs on one event loop.
 """
 
 import asyncio
 import math
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from email.utils import parsedate_to_datetime
-from typing import Any
+from http import HTTPStatus
+from typing import TypeVar
+from urllib.parse import unquote_plus
+from xml.etree import ElementTree as ET
 
-from garbagetruck.cluster.handlers.s3.connection import StoreConnection
+from garbagetruck.cluster.handlers.s3.connection import Answer, Fields, StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import NO_VERSION_IDS, GoneError, StoreError, UnfencedError, refusal
 from garbagetruck.cluster.handlers.s3.options import Fence, Place
 
@@ -40,8 +43,13 @@ NULL_VERSION = "null"
 _MINIO_HOST_ID = re.compile(r"[0-9a-f]{64}")
 """Tells MinIO behind a proxy that replaces the header `Server`."""
 _GENERATION = re.compile(r"[1-9][0-9]*")
-_REMOVED = 204
-"""What a store answers when it has removed something."""
+_NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
+_CONTINUATIONS = {
+    "list_objects_v2": {"continuation-token": "NextContinuationToken"},
+    "list_object_versions": {"key-marker": "NextKeyMarker", "version-id-marker": "NextVersionIdMarker"},
+    "list_multipart_uploads": {"key-marker": "NextKeyMarker", "upload-id-marker": "NextUploadIdMarker"},
+}
+"""The arguments that ask for a list's next page, and the fields of a page that give them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +73,9 @@ class Upload:
 
     key: str
     upload_id: str
+
+
+ListedT = TypeVar("ListedT", ObjectVersion, Upload)
 
 
 class UnlistedError(StoreError):
@@ -98,20 +109,22 @@ class Store:
 
     # -- looking ------------------------------------------------------------------------------------------------
 
-    async def objects(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
+    async def objects(self, bucket: str, prefix: str, limit: int, after: str = "") -> tuple[list[ObjectVersion], bool]:
         """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
 
-        def read(page: Any) -> list[ObjectVersion]:
-            return [_generation(each) if self._fence == "gcs" else _object(each) for each in page.get("Contents", ())]
+        def read(page: Answer) -> list[ObjectVersion]:
+            return list(map(_generation if self._fence == "gcs" else _object, page.entries["Contents"]))
 
-        return await self._listed("list_objects_v2", read, limit, Bucket=bucket, Prefix=prefix, **start)
+        return await self._listed(
+            "list_objects_v2", read, limit, bucket, prefix, **{"start-after": after} if after else {}
+        )
 
     async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
         found, more = await self.objects(bucket, prefix, limit)
         if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
             return found, more
-        return await self._listed("list_object_versions", _current_objects, limit, Bucket=bucket, Prefix=prefix)
+        return await self._listed("list_object_versions", _current_objects, limit, bucket, prefix)
 
     async def _may_have_markers(self, bucket: str) -> bool:
         try:
@@ -121,15 +134,17 @@ class Store:
                 return False
             raise
 
-    async def versions(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
+    async def versions(self, bucket: str, prefix: str, limit: int, after: str = "") -> tuple[list[ObjectVersion], bool]:
         """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
-        return await self._listed("list_object_versions", _all_versions, limit, Bucket=bucket, Prefix=prefix, **start)
+        return await self._listed(
+            "list_object_versions", _all_versions, limit, bucket, prefix, **{"key-marker": after} if after else {}
+        )
 
     async def page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
         """A page of objects or versions in key order, from shortly before the key `first`, and whether more follow."""
-        listing, marker = (self.versions, "KeyMarker") if self._fence == "version" else (self.objects, "StartAfter")
+        listing = self.versions if self._fence == "version" else self.objects
         before = f"{first[:-1]}{chr(ord(first[-1]) - 1)}~" if "0" < first[-1] <= "z" else first[:-1]
-        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), **{marker: before} if before > prefix else {})
+        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), before if before > prefix else "")
         return sorted(found, key=lambda each: each.key), more
 
     def page_shows(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
@@ -179,10 +194,9 @@ class Store:
         """Read past all that SeaweedFS may list before the key."""
         by_version, found = self._fence == "version", []
         operation = "list_object_versions" if by_version or await self._may_have_markers(bucket) else "list_objects_v2"
-        listing = self._connection.pages(operation, Bucket=bucket, Prefix=key, Delimiter="/", MaxKeys=PAGE_MAX)
+        listing = self._pages(operation, bucket, {"prefix": key, "delimiter": "/", "max-keys": str(PAGE_MAX)})
         async with aclosing(listing) as pages:
             async for page in pages:
-                _check_named(operation, page)
                 listed = _all_versions(page) if by_version else _current_objects(page)
                 found += [each for each in listed if each.key == key]
                 if any(each.key > f"{key}/" for each in listed):
@@ -199,15 +213,19 @@ class Store:
             return await self._look_up_by_list(bucket, key) if self.is_minio else None
 
     async def _head(self, bucket: str, key: str) -> ObjectVersion | None:
-        headers = await self._connection.head(bucket, key)
+        await self.wait_for_turn()
+        answer = await self._connection.send("head_object", bucket, key)  # a denial says nothing of the credentials
+        headers, is_there = answer.headers, answer.status < HTTPStatus.MULTIPLE_CHOICES
+        if not is_there and answer.status != HTTPStatus.NOT_FOUND:
+            raise refusal("head_object", answer.fields, answer.status, headers)
         version_id = {
             "version": headers.get("x-amz-version-id", NULL_VERSION),
             "gcs": headers.get("x-goog-generation", ""),
         }.get(self._fence, "")
-        if headers.get("x-amz-delete-marker") == "true" and self._fence == "version":
+        if answer.is_of_marker and self._fence == "version":
             return ObjectVersion(key, "", 0, "", version_id, is_marker=True)
         size = int(headers.get("content-length", 0))
-        if "etag" not in headers or not (size or self.is_minio):  # some stores show a folder as an empty object
+        if not (is_there and "etag" in headers and (size or self.is_minio)):  # a folder may show as an empty object
             return None
         return ObjectVersion(key, headers["etag"], size, headers.get("last-modified", ""), version_id)
 
@@ -224,8 +242,8 @@ class Store:
 
     async def _look_up_by_list(self, bucket: str, key: str) -> ObjectVersion | None:
         """Where `HEAD` is denied or fails. MinIO answers a list of one entry by reading that key."""
-        page = await self._connection.request("list_objects_v2", Bucket=bucket, Prefix=key, MaxKeys=1)
-        found = next((each for each in _current_objects(page) if each.key == key), None)
+        page = await self._connection.request("list_objects_v2", bucket, "", {"prefix": key, "max-keys": "1"})
+        found = next((each for each in _current_objects(_decoded(page)) if each.key == key), None)
         if found is not None and self._fence == "version":
             problem = f"{key!r} exists, but the store does not list its versions"
             raise StoreError(f"{problem}; allow s3:GetObject, or delete it yourself", of_target=True)
@@ -241,10 +259,10 @@ class Store:
     async def uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """List unfinished uploads with this prefix. Also return whether there may be more than `limit`."""
 
-        def read(page: Any) -> list[Upload]:
-            return [Upload(each["Key"], each["UploadId"]) for each in page.get("Uploads", ())]
+        def read(page: Answer) -> list[Upload]:
+            return [Upload(each["Key"], each["UploadId"]) for each in page.entries["Upload"]]
 
-        return await self._listed("list_multipart_uploads", read, limit, Bucket=bucket, Prefix=prefix)
+        return await self._listed("list_multipart_uploads", read, limit, bucket, prefix)
 
     async def uploads_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """As `uploads`, also where the store lists only those of one exact key or of the whole bucket, as MinIO."""
@@ -282,7 +300,7 @@ class Store:
         """Whether this upload is unfinished."""
         try:
             answer = await self._connection.request(
-                "list_parts", Bucket=bucket, Key=upload.key, UploadId=upload.upload_id, MaxParts=1
+                "list_parts", bucket, upload.key, {"uploadId": upload.upload_id, "max-parts": "1"}
             )
         except GoneError:
             return False
@@ -309,30 +327,48 @@ class Store:
         return shared.status
 
     async def _ask_versioning(self, bucket: str) -> str:
-        answer = await self._connection.request("get_bucket_versioning", Bucket=bucket)
-        return str(answer.get("Status", ""))
+        answer = await self._connection.request("get_bucket_versioning", bucket)
+        return answer.fields.get("Status", "")
 
     async def _listed(
-        self, operation: str, read: Callable[[Any], list[Any]], limit: int, **arguments: str
-    ) -> tuple[list[Any], bool]:
-        found: list[Any] = []
-        page_size = "MaxUploads" if operation == "list_multipart_uploads" else "MaxKeys"
-        listing = self._connection.pages(operation, **arguments, **{page_size: min(limit + 1, PAGE_MAX)})
-        breaks_off = False
-        async with aclosing(listing) as pages:
+        self,
+        operation: str,
+        read: Callable[[Answer], list[ListedT]],
+        limit: int,
+        bucket: str,
+        prefix: str,
+        **start: str,
+    ) -> tuple[list[ListedT], bool]:
+        found: list[ListedT] = []
+        page_size = "max-uploads" if operation == "list_multipart_uploads" else "max-keys"
+        arguments = {"prefix": prefix, page_size: str(min(limit + 1, PAGE_MAX))} | start
+        async with aclosing(self._pages(operation, bucket, arguments)) as pages:
             async for page in pages:
-                _check_named(operation, page)
-                self._recognize(page["ResponseMetadata"]["HTTPHeaders"])
-                breaks_off = bool(page.get("IsTruncated"))
-                found += _below(arguments["Prefix"], operation, read(page))
-                if len(found) > limit or (len(found) == limit and breaks_off):
+                self._recognize(page.headers)
+                found += _below(prefix, operation, read(page))
+                if len(found) > limit or (len(found) == limit and _is_truncated(page)):
                     return found[:limit], True
-        if breaks_off:
-            # botocore treats that as the end, so the remaining objects would seem gone.
-            raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
         return found, False
 
-    def _recognize(self, headers: Any) -> None:
+    async def _pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
+        """Each page of a list. Raises `StoreError` if it breaks off: the remaining objects would seem gone."""
+        await self.wait_for_turn()
+        names = _CONTINUATIONS[operation]
+        while True:
+            page = await self._connection.request(operation, bucket, "", arguments)
+            if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
+                raise UnfencedError(NO_VERSION_IDS)  # a list of objects or generations, which has no versions
+            _check_named(operation, page)
+            yield page if operation == "list_multipart_uploads" else _decoded(page)
+            if not _is_truncated(page):
+                return
+            markers = {name: page.fields[field] for name, field in names.items() if page.fields.get(field)}
+            following = {name: each for name, each in arguments.items() if name not in names} | markers
+            if not markers or following == arguments:
+                raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
+            arguments = following
+
+    def _recognize(self, headers: Mapping[str, str]) -> None:
         self._clock_ahead_s = _seconds(headers.get("date", "")) - time.monotonic()
         server = headers.get("server", "")
         self._is_seaweedfs = server.startswith("SeaweedFS")
@@ -357,28 +393,31 @@ class Store:
         """Delete what was found, bound to the fence. False if the store says that it was gone. Raises `StoreError`."""
         assert found.version_id or self._fence in ("etag", "none"), "it was listed with its version or generation"
         condition = {
-            "version": {"VersionId": found.version_id},
-            "gcs": {"IfGeneration": found.version_id},
-            "etag": {"IfMatch": found.etag},
+            "version": {"versionId": found.version_id},
+            "gcs": {"x-goog-if-generation-match": found.version_id},
+            "etag": {"If-Match": found.etag},
             "none": {},
         }[self._fence]
-        if (answer := await self.deletion("delete_object", Bucket=bucket, Key=found.key, **condition)) is not None:
-            self._note_deleted(bucket, is_marker=bool(answer.get("DeleteMarker")), version_id=answer.get("VersionId"))
+        if (answer := await self.deletion("delete_object", bucket, found.key, condition)) is not None:
+            self._note_deleted(bucket, is_marker=answer.is_of_marker, version_id=answer.headers.get("x-amz-version-id"))
         return answer is not None
 
     async def abort(self, bucket: str, upload: Upload) -> bool:
         """End exactly this upload, and free its parts. False when it has ended already."""
-        answer = await self.deletion("abort_multipart_upload", Bucket=bucket, Key=upload.key, UploadId=upload.upload_id)
-        return answer is not None
+        return (
+            await self.deletion("abort_multipart_upload", bucket, upload.key, {"uploadId": upload.upload_id})
+            is not None
+        )
 
-    async def deletion(self, operation: str, **arguments: str) -> Any:
+    async def deletion(self, operation: str, bucket: str, key: str, condition: Fields) -> Answer | None:
         """Send a request that removes one thing. Return the store's answer, or None when nothing was there."""
         try:
-            answer = await self._connection.request(operation, **arguments)
+            answer = await self._connection.request(operation, bucket, key, condition)
         except GoneError:
             return None
-        status = answer["ResponseMetadata"]["HTTPStatusCode"]
-        if status != _REMOVED:  # a proxy that blocks deletions may answer 200 with a web page
+        if (
+            status := answer.status
+        ) != HTTPStatus.NO_CONTENT:  # a proxy that blocks deletions may answer 200 with a web page
             raise StoreError(f"{operation}: {status} is not the expected status, so the object may still exist")
         return answer
 
@@ -388,12 +427,20 @@ class Store:
         Raises `StoreError` if the request fails as a whole.
         """
         assert self._fence != "gcs", "a batch cannot name generations"
-        objects = [{"Key": each.key} | self._batch_condition(each) for each in batch]
-        answer = await self._connection.request("delete_objects", Bucket=bucket, Delete={"Objects": objects})
-        for each in answer.get("Deleted", ()):
+        answer = await self.batch_deletion(bucket, [{"Key": each.key} | self._batch_condition(each) for each in batch])
+        for each in answer.entries["Deleted"]:
             version_id = each.get("DeleteMarkerVersionId")
             self._note_deleted(bucket, is_marker=each.get("DeleteMarker") == "true", version_id=version_id)
         return _outcomes(batch, answer, by_version=self._fence == "version")
+
+    async def batch_deletion(self, bucket: str, objects: Sequence[Fields]) -> Answer:
+        """Send one request that removes these objects, each of which has a key and may have a condition."""
+        document = ET.Element("Delete", xmlns=_NAMESPACE)
+        for fields in objects:
+            element = ET.SubElement(document, "Object")
+            for name, text in fields.items():
+                ET.SubElement(element, name).text = text
+        return await self._connection.request("delete_objects", bucket, body=ET.tostring(document, "utf-8"))
 
     def _batch_condition(self, found: ObjectVersion) -> dict[str, str]:
         if self._fence == "version":
@@ -402,17 +449,17 @@ class Store:
 
 
 def _outcomes(
-    batch: Sequence[ObjectVersion], answer: Any, *, by_version: bool
+    batch: Sequence[ObjectVersion], answer: Answer, *, by_version: bool
 ) -> dict[ObjectVersion, bool | StoreError]:
     """Read the answer to a batch, whose entries come in any order. An error counts before a deletion."""
 
-    def name(entry: Any) -> tuple[str, str]:
+    def name(entry: Fields) -> tuple[str, str]:
         # For a deletion marker that was deleted, SeaweedFS gives only the second field.
         version_id = entry.get("VersionId") or entry.get("DeleteMarkerVersionId", "")
         return entry.get("Key", ""), version_id if by_version else ""
 
-    deleted = {name(each) for each in answer.get("Deleted", ())}
-    errors = {name(each): refusal("delete_objects", {"Error": each}) for each in answer.get("Errors", ())}
+    deleted = {name(each) for each in answer.entries["Deleted"]}
+    errors = {name(each): refusal("delete_objects", each) for each in answer.entries["Error"]}
 
     def outcome(found: ObjectVersion) -> bool | StoreError:
         if (error := errors.get((found.key, found.version_id))) is not None:
@@ -424,17 +471,29 @@ def _outcomes(
     return {each: outcome(each) for each in batch}
 
 
-def _check_named(operation: str, answer: Any) -> None:
+def _check_named(operation: str, answer: Answer) -> None:
     """Raise `StoreError` unless the answer names its bucket, as every real list does.
 
-    botocore parses three other things as an empty list: an empty body, a web page, and the list of all buckets, which a
+    Three other things have no entries either: an empty body, a web page, and the list of all buckets, which a
     store sends if it does not support bucket names in the host. None of them proves that nothing is there.
     """
-    if not answer.get("Name") and not answer.get("Bucket"):
+    if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
         raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")
 
 
-def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
+def _decoded(page: Answer) -> Answer:
+    """Decode a page's keys in place. They are requested in URL encoding, because XML cannot hold every character."""
+    if page.fields.get("EncodingType") == "url":
+        for fields in (page.fields, *page.entries["Contents"], *page.entries["Version"], *page.entries["DeleteMarker"]):
+            fields.update({name: unquote_plus(fields[name]) for name in ("Key", "NextKeyMarker") if name in fields})
+    return page
+
+
+def _is_truncated(page: Answer) -> bool:
+    return page.fields.get("IsTruncated") == "true"
+
+
+def _below(prefix: str, operation: str, found: list[ListedT]) -> list[ListedT]:
     """Return `found` if every key has the prefix. Raises `StoreError`: a store or a cache may ignore the prefix."""
     for each in found:
         if not each.key.startswith(prefix):
@@ -452,28 +511,28 @@ def _seconds(moment: str) -> float:
         return math.nan
 
 
-def _current_objects(page: Any) -> list[ObjectVersion]:
+def _current_objects(page: Answer) -> list[ObjectVersion]:
     """Of a list of objects, or of versions."""
-    return [_object(each) for each in (*page.get("Contents", ()), *filter(_is_latest, page.get("Versions", ())))]
+    return [_object(each) for each in (*page.entries["Contents"], *filter(_is_latest, page.entries["Version"]))]
 
 
-def _all_versions(page: Any) -> list[ObjectVersion]:
-    versions = [_version(each, is_marker=False) for each in page.get("Versions", ())]
-    versions += [_version(each, is_marker=True) for each in page.get("DeleteMarkers", ())]
+def _all_versions(page: Answer) -> list[ObjectVersion]:
+    versions = [_version(each, is_marker=False) for each in page.entries["Version"]]
+    versions += [_version(each, is_marker=True) for each in page.entries["DeleteMarker"]]
     return sorted(versions, key=lambda each: each.key)  # so that a bound cuts no key but the last
 
 
-def _object(listed: Any) -> ObjectVersion:
+def _object(listed: Fields) -> ObjectVersion:
     return ObjectVersion(listed["Key"], listed["ETag"], int(listed["Size"]), listed["LastModified"])
 
 
-def _generation(listed: Any) -> ObjectVersion:
+def _generation(listed: Fields) -> ObjectVersion:
     if not _GENERATION.fullmatch(listed.get("Generation", "")):
         raise UnfencedError("the store lists objects without a generation, so nothing fences: choose another fence")
     return replace(_object(listed), version_id=listed["Generation"])
 
 
-def _version(listed: Any, *, is_marker: bool) -> ObjectVersion:
+def _version(listed: Fields, *, is_marker: bool) -> ObjectVersion:
     if not listed.get("VersionId"):  # what was written before versioning has the id "null"
         raise UnfencedError(NO_VERSION_IDS)
     return ObjectVersion(
@@ -487,5 +546,5 @@ def _version(listed: Any, *, is_marker: bool) -> ObjectVersion:
     )
 
 
-def _is_latest(listed: Any) -> bool:
-    return bool(listed.get("IsLatest") == "true")
+def _is_latest(listed: Fields) -> bool:
+    return listed.get("IsLatest") == "true"

@@ -1,13 +1,16 @@
 """A bucket for one test, seen past the handler, and `s3` handlers over it."""
 
+import asyncio
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from aiobotocore.config import AioConfig
-from aiobotocore.session import get_session
+from botocore.config import Config
+from botocore.session import get_session
 
 from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.cluster.handlers.s3 import s3_handler
@@ -40,6 +43,28 @@ def note_single_deletions(monkeypatch) -> list[str]:
     return keys
 
 
+def count_requests(handler):
+    """The handler's requests from now on, by their operations."""
+    sent, send = Counter(), handler._connection.send
+
+    async def counting(operation, *arguments, **named):
+        sent.update([operation.title().replace("_", "")])
+        return await send(operation, *arguments, **named)
+
+    handler._connection.send = counting
+    return sent
+
+
+class AwaitedClient:
+    """botocore's own client, whose calls run in threads."""
+
+    def __init__(self, blocking):
+        self.blocking = blocking
+
+    def __getattr__(self, name):
+        return partial(asyncio.to_thread, getattr(self.blocking, name))
+
+
 class Bucket:
     """One bucket."""
 
@@ -57,7 +82,7 @@ class Bucket:
 
     async def read(self, key: str) -> bytes:
         answer = await self.client.get_object(Bucket=self.name, Key=key)
-        return bytes(await answer["Body"].read())
+        return await asyncio.to_thread(answer["Body"].read)
 
     async def begin_upload(self, key: str) -> str:
         """Begin one, with a part; answers its id."""
@@ -98,10 +123,10 @@ class Bucket:
 async def bucket_of(server: S3Server, *, versioned: bool, name: str = "") -> AsyncIterator[Bucket]:
     """A new bucket of a server. It is left behind: the server's folder goes as a whole."""
     # A server that has just started answers before it can store anything.
-    config = AioConfig(s3={"addressing_style": "path"}, proxies={}, retries={"total_max_attempts": 7})
+    config = Config(s3={"addressing_style": "path"}, proxies={}, retries={"total_max_attempts": 7})
     keys = {"aws_access_key_id": ACCESS_KEY_ID, "aws_secret_access_key": SECRET_ACCESS_KEY}
-    context = get_session().create_client("s3", region_name="us-east-1", endpoint_url=server.url, config=config, **keys)
-    async with context as client:
+    with closing(get_session().create_client("s3", "us-east-1", endpoint_url=server.url, config=config, **keys)) as s3:
+        client = AwaitedClient(s3)
         name = name or f"b-{secrets.token_hex(6)}"
         await client.create_bucket(Bucket=name)
         bucket = Bucket(client, server.url, name)

@@ -101,7 +101,7 @@ async def test_undo_restores_objects_without_overwriting(prepared, tmp_path):
         assert await bucket.read(key) == key.encode()
     assert await bucket.read("tmp/again") == b"new"
     for key in ("tmp/earlier", "other/1"):
-        with pytest.raises(bucket.client.exceptions.NoSuchKey):
+        with pytest.raises(bucket.client.blocking.exceptions.NoSuchKey):
             await bucket.read(key)
 
 

@@ -9,6 +9,7 @@ from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationEr
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import Answer, crooked_store
 from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt
+from tests.integration.cleanup.vendor_stores import Amazon, Batching, error
 
 # -- one request for one deletion -------------------------------------------------------------------------------
 
@@ -19,8 +20,11 @@ async def hang_up(request: web.Request) -> web.StreamResponse:
     return web.Response()
 
 
-async def send_elsewhere(request: web.Request) -> web.StreamResponse:
-    return web.Response(status=307, headers={"Location": f"http://{request.host}/elsewhere"})
+def redirect(status):
+    async def send_elsewhere(request):
+        return web.Response(status=status, headers={"Location": f"http://{request.host}/elsewhere"})
+
+    return pytest.param(send_elsewhere, id=str(status))
 
 
 async def send_to_another_region(request: web.Request) -> web.StreamResponse:
@@ -32,13 +36,45 @@ async def fail(_request: web.Request) -> web.StreamResponse:
     return web.Response(status=503, text="<Error><Code>ServiceUnavailable</Code><Message>m</Message></Error>")
 
 
-@pytest.mark.parametrize("answer", [hang_up, send_elsewhere, send_to_another_region, fail])
+FAILURES = [hang_up, *map(redirect, (301, 302, 303, 307, 308)), send_to_another_region, fail]
+
+
+@pytest.mark.parametrize("answer", FAILURES)
 async def test_i8_failed_delete_is_not_resent(answer: Answer) -> None:
+    """It goes over the connection of the lists before it. By itself, aiohttp repeats it if such a connection breaks."""
     bucket = Bucket(None, "", "bucket")
     async with crooked_store(answer) as (url, asked), bucket.handler("none", endpoint_url=url) as handler:
         result = await attempt(handler)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert [each for each in asked if not each.startswith("GET")] == ["DELETE /bucket/tmp/42"]
+    assert [each for each in asked if each != "GET /bucket"] == ["DELETE /bucket/tmp/42"]
+
+
+@pytest.mark.parametrize("answer", FAILURES)
+async def test_i8_failed_batch_is_not_resent(answer):
+    """Its objects are then deleted one by one, each after its own check."""
+    store = Batching("tmp/job/1", "tmp/job/2")
+    store.delete_batch = answer
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        await attempt(handler, BELOW)
+    sent = sorted(each for each in store.asked if each != "GET /bucket")
+    assert sent == ["DELETE /bucket/tmp/job/1", "DELETE /bucket/tmp/job/2", "POST /bucket"]
+
+
+async def test_i1_upload_without_an_id_is_not_aborted():
+    """With an empty `uploadId`, a store may delete the object."""
+    store, upload = Amazon(), "<Upload><Key>tmp/42</Key><UploadId/></Upload>"
+    listed = f"<ListMultipartUploadsResult><Bucket>bucket</Bucket>{upload}</ListMultipartUploadsResult>"
+    store.intercept = lambda request: web.Response(text=listed) if "uploads" in request.query else None
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        assert "empty" in (await attempt(handler)).error
+    assert set(store.asked) <= {"GET /bucket", "HEAD /bucket/tmp/42"}
+
+
+async def test_i13_error_after_status_200_is_failure():
+    store = Batching("tmp/job/1", "tmp/job/2")
+    store.intercept = lambda request: error(200, "InternalError") if request.method != "GET" else None
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        assert "InternalError" in (await attempt(handler, BELOW)).error
 
 
 async def test_unknown_upload_is_already_gone() -> None:
@@ -88,6 +124,8 @@ NO_LISTS = {
     "a web page": "<html><body>Back soon</body></html>",
     "all buckets": "<ListAllMyBucketsResult><Buckets><Bucket><Name>bucket</Name></Bucket></Buckets></ListAllMyBucketsResult>",
     "a list that breaks off": "<ListBucketResult><Name>bucket</Name><IsTruncated>true</IsTruncated></ListBucketResult>",
+    "a list that goes in a circle": "<ListBucketResult><Name>bucket</Name><IsTruncated>true</IsTruncated>"
+    "<NextContinuationToken>a</NextContinuationToken><NextKeyMarker>a</NextKeyMarker></ListBucketResult>",
 }
 
 

@@ -12,11 +12,10 @@ from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, NotYet, Verdict
 from garbagetruck.cluster.handlers.s3 import handler as handler_module
 from garbagetruck.cluster.handlers.s3 import store
-from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.store import Store
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.s3_server import MinioServer
-from tests.integration.cleanup.stores import bucket_of
+from tests.integration.cleanup.stores import bucket_of, count_requests
 from tests.integration.cleanup.vendor_stores import Amazon, Batching, Google, error
 
 FENCES = pytest.mark.parametrize("fence", ["version", "none"])
@@ -51,13 +50,6 @@ async def fill(bucket, folder, keys):
     await bucket.write(keys[0])
     for key in keys[1:]:
         shutil.copytree(folder / "data" / bucket.name / keys[0], folder / "data" / bucket.name / key)
-
-
-def count_requests(handler):
-    sent = Counter()
-    events = handler._connection._client.meta.events
-    events.register("before-parameter-build.s3", lambda model, **_: sent.update([model.name]))
-    return sent
 
 
 def lists(sent):
@@ -304,17 +296,17 @@ async def test_i8_calls_of_a_batch_fail_alone():
 
 @pytest.mark.parametrize("step", ["observe", "clean"])
 async def test_hanging_requests_hold_back_only_their_key(step, monkeypatch):
-    vendor, pages, told = Batching(*KEYS), StoreConnection.pages, asyncio.Queue()
+    vendor, pages, told = Batching(*KEYS), Store._pages, asyncio.Queue()
 
-    async def hang(connection, operation, **arguments):
-        if arguments["Prefix"] in ("tmp/", KEYS[0]):
+    async def hang(own, operation, bucket, arguments):
+        if arguments["prefix"] in ("tmp/", KEYS[0]):
             await asyncio.Event().wait()
-        async for page in pages(connection, operation, **arguments):
+        async for page in pages(own, operation, bucket, arguments):
             yield page
 
     async with vendor.served() as bucket, bucket.handler("none") as handler:
         items = named(KEYS) if step == "observe" else await observed(handler, KEYS)
-        monkeypatch.setattr(StoreConnection, "pages", hang)
+        monkeypatch.setattr(Store, "_pages", hang)
         monkeypatch.setattr(handler_module, "SHARED_WAIT_S", 0.05)
         monkeypatch.setattr(handler_module, "DELETION_WAIT_S", 0.05)
         batch = asyncio.create_task(getattr(handler, f"{step}_all")(items, lambda *answer: told.put_nowait(answer)))

@@ -3,12 +3,11 @@
 import asyncio
 
 import pytest
-from aiobotocore.httpsession import AIOHTTPSession
 
 from garbagetruck.cluster.handlers.interface import Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.s3_server import MinioServer
-from tests.integration.cleanup.stores import BELOW, HERE, bucket_of
+from tests.integration.cleanup.stores import BELOW, HERE, bucket_of, count_requests
 from tests.integration.cleanup.vendor_stores import Batching, Google, error
 
 JOB = [f"tmp/job/{number}" for number in range(4)]
@@ -114,12 +113,11 @@ async def test_objects_of_a_failed_batch_count_once():
 
 
 @pytest.mark.parametrize(("fence", "requests"), [("version", 16), ("none", 13)])
-async def test_sizes_take_no_request(minio_server, monkeypatch, fence, requests):
+async def test_sizes_take_no_request(minio_server, fence, requests):
     """The numbers are those of the handler before it reported sizes."""
     async with bucket_of(minio_server, versioned=fence == "version") as bucket, bucket.handler(fence) as handler:
         await plant(bucket, ["tmp/42", *JOB], 10)
-        sent, send = [], AIOHTTPSession.send
-        monkeypatch.setattr(AIOHTTPSession, "send", lambda *arguments: sent.append(arguments) or send(*arguments))
+        sent = count_requests(handler)
         await sizes(handler)
         await sizes(handler, BELOW)
-        assert len(sent) == requests
+        assert sent.total() == requests

@@ -4,7 +4,6 @@ import pytest
 from botocore.exceptions import ClientError
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
-from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.store import Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
@@ -33,7 +32,7 @@ def without_head(monkeypatch):
     async def deny(*_):
         raise StoreError("head_object: 403", denied=True)
 
-    monkeypatch.setattr(StoreConnection, "head", deny, raising=False)
+    monkeypatch.setattr(Store, "_head", deny)
 
 
 async def write(bucket, *keys):
@@ -183,7 +182,7 @@ async def test_i5_null_version_is_observed_as_unfenced(minio, fence):
         rule = b"<ExcludedPrefixes><Prefix>t/</Prefix></ExcludedPrefixes>"
         params["body"] = params["body"].replace(b"</Status>", b"</Status>" + rule)
 
-    minio.client.meta.events.register_first("before-call.s3.PutBucketVersioning", exclude)
+    minio.client.blocking.meta.events.register_first("before-call.s3.PutBucketVersioning", exclude)
     await minio.keep_versions("Enabled")
     await write(minio, "t/a", "t/a/b", "u/a")
     async with minio.handler(fence) as handler:

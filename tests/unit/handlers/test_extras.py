@@ -6,7 +6,7 @@ import sys
 
 def test_registry_builds_without_optional_extras() -> None:
     script = (
-        "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'aiobotocore', 'botocore', 'lightkube', 'httpx2']))\n"
+        "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'botocore', 'lightkube', 'httpx2']))\n"
         "from garbagetruck.cluster.cleanup.registry import build_registry\n"
         "from garbagetruck.cluster.handlers.blocking import run_directly\n"
         "from garbagetruck.cluster.handlers.settings import HandlerSettings\n"
