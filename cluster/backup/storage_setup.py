@@ -7,11 +7,14 @@ import asyncio
 import os
 from collections.abc import Iterator
 from concurrent.futures import Executor
+from importlib.util import find_spec
+from typing import NoReturn, cast
 
 from garbagetruck.cluster.config.checks import Problem, postgres_settings
 from garbagetruck.cluster.config.settings import StorageSection
+from garbagetruck.cluster.handlers import import_problem
 from garbagetruck.storage.directory import DirectoryStorage
-from garbagetruck.storage.errors import StorageError
+from garbagetruck.storage.errors import StorageError, StorageFailed
 from garbagetruck.storage.protocol import Storage
 
 _NO_DRIVER = "storage.kind is postgres, and its driver is not installed: pip install asyncpg"
@@ -19,6 +22,19 @@ _NO_DRIVER = "storage.kind is postgres, and its driver is not installed: pip ins
 
 class StorageNotInstalled(Exception):
     """The backend's driver is not installed."""
+
+
+class _BrokenDriver:
+    """A storage that cannot be entered. The node serves without it, as while its server is down (I10)."""
+
+    def __init__(self, problem: str) -> None:
+        self._problem = problem
+
+    async def __aenter__(self) -> NoReturn:
+        raise StorageFailed(self._problem)
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
 
 
 def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *, who: str) -> Storage | None:
@@ -31,8 +47,10 @@ def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *
     if section.kind == "postgres":
         try:
             from garbagetruck.storage.postgres.storage import PostgresStorage
-        except ImportError as error:
-            raise StorageNotInstalled(_NO_DRIVER) from error
+        except Exception as error:
+            if find_spec("asyncpg") is None:
+                raise StorageNotInstalled(_NO_DRIVER) from error
+            return cast("Storage", _BrokenDriver(import_problem(error)))
         settings = postgres_settings(section, application_name=f"garbagetruck {who}"[:63])
         return PostgresStorage(settings, cluster_id)
     assert section.folder is not None, "a directory that is used has a folder"
@@ -44,10 +62,11 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
     if section.kind == "postgres":
         try:
             from garbagetruck.storage.postgres.storage import check
-
+        except Exception as error:  # noqa: BLE001 - a library's import
+            yield Problem("storage", import_problem(error) if find_spec("asyncpg") else _NO_DRIVER)
+            return
+        try:
             asyncio.run(check(postgres_settings(section, application_name="garbagetruck config check")))
-        except ImportError:
-            yield Problem("storage", _NO_DRIVER)
         except StorageError as error:
             yield Problem("storage", str(error), f"until then no copies go to {described(section)}")
     elif section.is_used and section.folder is not None:

@@ -557,7 +557,7 @@ class Archiver(LeadershipObserver):
 
     async def _follow(self) -> None:
         incarnation = self.keeper.present
-        await self._sample_applied()
+        await self.sample_applied()
         if incarnation is None:
             return
         reserved = await self.storage.incarnations.reserved()
@@ -587,10 +587,10 @@ class Archiver(LeadershipObserver):
         if self.progress.failure != why:
             _log.warning("archive_waits", reason=why, archived_index=self.progress.archived_index)
         self.progress.failure = why
-        await self._sample_applied()  # so that the lag stays visible during an outage
+        await self.sample_applied()  # so that the lag stays visible during an outage
         await self._pause(self._retries.next_s())
 
-    async def _sample_applied(self) -> None:
+    async def sample_applied(self) -> None:
         self.progress.applied((await self.cursor.read(INTEGER_MAX)).applied_index, self.monotonic_ns())
 
     async def _pause(self, delay_s: float) -> None:

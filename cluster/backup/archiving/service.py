@@ -251,6 +251,7 @@ class StorageService:
             except (StorageError, OSError, ValueError) as error:
                 self._archiver.progress.failure = f"the storage cannot be opened: {error}"
                 _log.error("storage_not_opened", reason=str(error))  # settings that only an operator can correct
+                await self._archiver.sample_applied()  # `status` and the alert go by the lag
             finally:
                 self._open = False
             await asyncio.sleep(RETRY_S_MAX)

@@ -5,16 +5,15 @@ from collections.abc import Callable, Mapping
 from garbagetruck.cluster.handlers import require_extra
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import Handler
+from garbagetruck.cluster.handlers.kubernetes.handler import KubernetesHandler
 from garbagetruck.cluster.handlers.kubernetes.options import read_kubernetes_options
 
 
 def kubernetes_handlers(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
-    """The factory, which imports the extra only when it is needed. It raises `HandlerSettingsError`."""
+    """The factory. It raises `HandlerSettingsError`."""
 
     def make(options: Mapping[str, object], name: str) -> Handler:
         require_extra(name, "lightkube", "kubernetes")
-        from garbagetruck.cluster.handlers.kubernetes.handler import KubernetesHandler
-
         return KubernetesHandler(read_kubernetes_options(name, options), run_blocking)
 
     return make

@@ -15,14 +15,17 @@ Must not know: leases, claims, labels, how requests are authenticated.
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
-from typing import Literal, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import msgspec
 
 from garbagetruck.cluster.handlers.interface import WrongStore
-from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection, ApiError, ApiResponse
+from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import NAMESPACES, KubernetesOptions, Place
 from garbagetruck.cluster.handlers.services import shown
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
 
 T = TypeVar("T")
 
@@ -101,8 +104,8 @@ class _Review(msgspec.Struct):
 class Api:
     """One cluster's API. Every method raises `ApiError`."""
 
-    def __init__(self, connection: ApiConnection, options: KubernetesOptions) -> None:
-        self._connection = connection
+    def __init__(self, connection: "ApiConnection", options: KubernetesOptions) -> None:
+        self.connection = connection
         self._required_uid = options.cluster if options.verify_cluster else ""
         self._uid = ""
         """Of the cluster that was identified last; empty if there is none."""
@@ -126,7 +129,7 @@ class Api:
         return uid
 
     async def _read_uid(self) -> str:
-        answer = await self._connection.request("GET", await self._path(_SYSTEM), _METADATA)
+        answer = await self.connection.request("GET", await self._path(_SYSTEM), _METADATA)
         is_denied = answer.status == HTTPStatus.FORBIDDEN and _decode(answer, _Status) is not None
         return "" if is_denied else _expect(answer, _Object).metadata.uid
 
@@ -134,7 +137,7 @@ class Api:
         """Raises `WrongStore`, too."""
         await self.verify_cluster()
         expected = self._uid
-        answer = await self._connection.request("GET", await self._path(place), _METADATA)
+        answer = await self.connection.request("GET", await self._path(place), _METADATA)
         if expected and await self._read_uid() != expected:
             raise WrongStore(f"the server no longer shows that it belongs to the cluster {expected}")
         if self._is_missing(place, answer):
@@ -152,7 +155,7 @@ class Api:
             # A Job would leave its pods behind by default. In the foreground it stays until they are gone.
             "propagationPolicy": "Background" if place.kind == NAMESPACES else "Foreground",
         }
-        answer = await self._connection.request("DELETE", await self._path(place), _METADATA, request)
+        answer = await self.connection.request("DELETE", await self._path(place), _METADATA, request)
         status = _decode(answer, _Status)
         if self._is_missing(place, answer) or (status is not None and status.reason == "Conflict"):
             return False
@@ -168,7 +171,7 @@ class Api:
         asked = {"verb": verb, "group": place.group, "resource": place.plural, "namespace": place.namespace}
         body = {"spec": {"resourceAttributes": asked | {"name": place.name}}}
         path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-        return _expect(await self._connection.request("POST", path, _JSON, body), _Review).status.allowed
+        return _expect(await self.connection.request("POST", path, _JSON, body), _Review).status.allowed
 
     async def discover(self, kind: str) -> str:
         """Find the path of a version that serves this kind. All versions show the same objects."""
@@ -176,7 +179,7 @@ class Api:
             return self._bases[kind]
         plural, _, group = kind.partition(".")
         for base in await self._versions(group):
-            for each in _expect(await self._connection.request("GET", base, _JSON), _Resources).resources:
+            for each in _expect(await self.connection.request("GET", base, _JSON), _Resources).resources:
                 if each.name == plural and each.namespaced:
                     return self._bases.setdefault(kind, base)
         remedy = "install it, or write it in `kinds` as `kubectl api-resources --namespaced -o name` does"
@@ -185,7 +188,7 @@ class Api:
     async def _versions(self, group: str) -> list[str]:
         if not group:
             return ["/api/v1"]
-        answer = await self._connection.request("GET", f"/apis/{group}", _JSON)
+        answer = await self.connection.request("GET", f"/apis/{group}", _JSON)
         versions = [] if answer.status == HTTPStatus.NOT_FOUND else _expect(answer, _Group).versions
         return [f"/apis/{group}/{each.version}" for each in versions]
 

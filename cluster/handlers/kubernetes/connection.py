@@ -1,7 +1,6 @@
 """Authenticated requests to an API server. Only this file imports lightkube, and its HTTP client.
 
-lightkube interprets the kubeconfig and sets up TLS. Its own `delete` takes no preconditions, so
-requests are made with the HTTP client that it configures.
+lightkube interprets the kubeconfig. Its own `delete` takes no preconditions, so requests are made with the HTTP client.
 
 Invariants:
 
@@ -19,20 +18,18 @@ import os
 import signal
 import ssl
 import time
-from collections.abc import AsyncGenerator, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 import httpx2
 import yaml
-from lightkube.config.client_adapter import user_auth, verify_cluster
-from lightkube.config.kubeconfig import KubeConfig, SingleConfig
-from lightkube.config.models import Cluster, User, UserExec
-from lightkube.exceptions import ConfigError
+from lightkube import ConfigError, KubeConfig, SingleConfig
 from msgspec import MsgspecError
 from typing_extensions import override
 
@@ -46,7 +43,7 @@ from garbagetruck.base.reading import (
     read_pem,
     read_text,
 )
-from garbagetruck.cluster.handlers import AttemptError
+from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
 from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server, place_of_server
 from garbagetruck.cluster.handlers.services import retry_after_s, secrets_in
 
@@ -58,25 +55,6 @@ _UNSUPPORTED = {
     "cluster": ("insecure-skip-tls-verify", "proxy-url", "tls-server-name"),
     "user": ("as", "as-uid", "as-groups", "as-user-extra", "auth-provider", "username"),
 }
-
-
-class ApiError(AttemptError):
-    """A request has failed. `untouched`: it was not sent, or the API server itself has refused it."""
-
-    def __init__(self, error: str, *, untouched: bool = True, of_target: bool = False) -> None:
-        super().__init__(error, of_target=of_target)
-        self.untouched = untouched
-
-
-@dataclass(frozen=True, slots=True, repr=False)
-class ApiResponse:
-    status: int
-    body: bytes
-    date_s: float | None
-    """The server's time of day."""
-    again_in_s: float | None
-    secrets: tuple[str, ...]
-    """What must be hidden if the body is shown."""
 
 
 class ApiConnection:
@@ -94,23 +72,11 @@ class ApiConnection:
             config, for_plug_in = (
                 _from_kubeconfig(options) if options.kubeconfig else (_from_service_account(options), {})
             )
-            user = config.user or User()
-            auth = _PlugIn(user.exec, Path(source).parent, for_plug_in) if user.exec else user_auth(user)
-            if user.token_file and not user.exec:
-                auth = _TokenFile(config.abs_file(user.token_file))
-            with ExitStack() as pems:
-                context = verify_cluster(
-                    config.cluster,
-                    user,
-                    lambda path: pems.enter_context(pem_path(config.abs_file(path))),
-                    trust_env=False,
-                )
-            # Python 3.13 sets this, and then rejects authorities that kubectl accepts, as those of old EKS clusters.
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             self._client = httpx2.AsyncClient(
                 base_url=config.cluster.server,
-                verify=context,
-                auth=auth,
+                verify=_tls_context(config),
+                auth=_auth(config, for_plug_in),
+                follow_redirects=False,
                 timeout=httpx2.Timeout(ANSWER_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
                 trust_env=False,
             )
@@ -166,9 +132,15 @@ class ApiConnection:
 
 def _from_service_account(options: KubernetesOptions) -> SingleConfig:
     folder = Path(options.service_account)
-    cluster = Cluster(server=options.server, certificate_auth=str(folder / "ca.crt"))
-    config = KubeConfig.from_one(cluster=cluster, user=User(token_file=str(folder / "token"))).get()
-    assert config is not None, "it has a current context"
+    parts = {
+        "cluster": {"server": options.server, "certificate-authority": str(folder / "ca.crt")},
+        "user": {"tokenFile": str(folder / "token")},
+        "context": {"cluster": "own", "user": "own"},
+    }
+    config = KubeConfig.from_dict({f"{part}s": [{"name": "own", part: each}] for part, each in parts.items()}).get(
+        "own"
+    )
+    assert config is not None, "it has this context"
     return config
 
 
@@ -214,21 +186,58 @@ def _read_yaml(path: str) -> Any:
     return yaml.safe_load(text)
 
 
-class _TokenFile(httpx2.Auth):
-    """Reads a token from its file, and again after a 401, since the kubelet replaces it."""
+def _tls_context(config: SingleConfig) -> ssl.SSLContext:
+    cluster, user = config.cluster, config.user
+    with ExitStack() as files:
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        self._path = path
+        def pem(path: str | None, data: str | None) -> str:
+            """OpenSSL loads keys only from files."""
+            if path and not data:
+                return files.enter_context(pem_path(config.abs_file(path)))
+            file = files.enter_context(NamedTemporaryFile(buffering=0))
+            file.write(base64.b64decode(data or ""))
+            return file.name
+
+        if path := cluster.certificate_auth:
+            context = ssl.create_default_context(cafile=pem(path, None))
+        elif cluster.certificate_auth_data:
+            context = ssl.create_default_context(cafile=pem(None, cluster.certificate_auth_data))
+        else:
+            context = httpx2.create_ssl_context(trust_env=False)
+        if user and (user.client_cert or user.client_cert_data):
+            certificate, key = pem(user.client_cert, user.client_cert_data), pem(user.client_key, user.client_key_data)
+            context.load_cert_chain(certificate, key, password="")  # without one, OpenSSL would ask on the terminal
+    # Python 3.13 sets this, and then rejects authorities that kubectl accepts, as those of old EKS clusters.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+def _auth(config: SingleConfig, for_plug_in: Mapping[str, object]) -> httpx2.Auth | None:
+    if (user := config.user) is None:
+        return None
+    if user.exec:
+        return _PlugIn(user.exec, Path(config.abs_file(".")), for_plug_in)
+    if user.token_file:
+        return _Token(partial(read_first_line, config.abs_file(user.token_file)))
+    return None if user.token is None else _Token(partial(str, user.token))
+
+
+class _Token(httpx2.Auth):
+    """Reads a token again after a 401, since the kubelet replaces its file."""
+
+    def __init__(self, read: Callable[[], str]) -> None:
+        self._read = read
         self._token = ""
 
     @override
     def auth_flow(self, request: httpx2.Request) -> Generator[httpx2.Request, httpx2.Response, None]:
-        self._token = self._token or read_first_line(self._path)
-        request.headers["Authorization"] = f"Bearer {self._token}"
+        tried = self._token = self._token or self._read()
+        request.headers["Authorization"] = f"Bearer {tried}"
         if (yield request).status_code == httpx2.codes.UNAUTHORIZED:
-            self._token = read_first_line(self._path)
-            request.headers["Authorization"] = f"Bearer {self._token}"
-            yield request
+            self._token = self._read()
+            if self._token != tried:
+                request.headers["Authorization"] = f"Bearer {self._token}"
+                yield request
 
 
 class _PlugIn(httpx2.Auth):
@@ -238,7 +247,7 @@ class _PlugIn(httpx2.Auth):
     hangs behind.
     """
 
-    def __init__(self, plug_in: UserExec, folder: Path, spec: Mapping[str, object]) -> None:
+    def __init__(self, plug_in: Any, folder: Path, spec: Mapping[str, object]) -> None:
         self._plug_in = plug_in
         asked = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False, **spec}}
         self._asked = json.dumps(asked, default=str)  # YAML has dates

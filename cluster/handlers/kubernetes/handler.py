@@ -14,16 +14,17 @@ Must not know: URLs, lightkube.
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers import STOPPED, changed
+from garbagetruck.cluster.handlers import STOPPED, AttemptError, changed, importing_libraries
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet, Store
+from garbagetruck.cluster.handlers.kubernetes.answers import ApiError
 from garbagetruck.cluster.handlers.kubernetes.api import Api, BusyError, FoundObject
-from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection, ApiError
 from garbagetruck.cluster.handlers.kubernetes.options import (
     NAMESPACES,
     SCHEME,
@@ -46,12 +47,12 @@ class KubernetesHandler(Handler):
 
     scheme: ClassVar[str] = SCHEME
 
+    _api: Api
+
     def __init__(self, options: KubernetesOptions, run_blocking: RunBlocking) -> None:
         self._options = options
         self._run_blocking = run_blocking
         self._stores = (store_of(options),)
-        self._connection = ApiConnection(options)
-        self._api = Api(self._connection, options)
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -72,7 +73,7 @@ class KubernetesHandler(Handler):
         """Without a UID, a kubeconfig's server stands in for it: the place names only the file, which may change."""
         if uid := await self._api.identify_cluster():
             return {"": uid}
-        return {"": self._connection.server} if self._options.kubeconfig else {}
+        return {"": self._api.connection.server} if self._options.kubeconfig else {}
 
     @override
     def check(self) -> Sequence[str]:
@@ -81,7 +82,14 @@ class KubernetesHandler(Handler):
 
     @override
     async def start(self) -> None:
-        await self._run_blocking(self._connection.open)
+        self._api = await self._run_blocking(self._open)
+
+    def _open(self) -> Api:
+        with importing_libraries():
+            from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
+        connection = ApiConnection(self._options)
+        connection.open()
+        return Api(connection, self._options)
 
     @override
     async def probe(self) -> None:
@@ -96,7 +104,7 @@ class KubernetesHandler(Handler):
 
     @override
     async def stop(self) -> None:
-        await self._connection.close()
+        await self._api.connection.close()
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
@@ -133,16 +141,15 @@ class KubernetesHandler(Handler):
     async def problems(self) -> list[str]:
         """Start, find all that is wrong, and stop."""
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with AsyncExitStack() as started, asyncio.timeout(CHECK_TIMEOUT_S):
                 await self.start()
+                started.push_async_callback(self.stop)
                 await self._api.verify_cluster()
                 return list(dict.fromkeys([problem async for problem in self._survey() if problem is not None]))
-        except ApiError as error:
+        except AttemptError as error:
             return [str(error)]
         except TimeoutError:
             return [f"the API server did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached"]
-        finally:
-            await self.stop()
 
     async def _survey(self) -> AsyncIterator[str | None]:
         """For each kind and namespace, what keeps the handler from cleaning there, or None."""

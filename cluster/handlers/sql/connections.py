@@ -25,6 +25,7 @@ from garbagetruck.base.printing import HIDDEN, without_secrets
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, ConflictError
 from garbagetruck.cluster.handlers.sql.options import SqlOptions, read_password
 from garbagetruck.cluster.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
 from garbagetruck.storage.postgres.address import Address
@@ -49,14 +50,6 @@ WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
 
 `pg_class` is read in the snapshot, while the functions see the present. Lower ids belong to the system.
 """
-
-
-class ConflictError(AttemptError):
-    """The transaction was rolled back because of a concurrent one. It can be repeated."""
-
-
-class CommitUnknownError(AttemptError):
-    """The commit was sent, and may have taken effect. After any other error nothing has changed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,17 +18,20 @@ Invariants:
 Must not know: the driver.
 """
 
+from __future__ import annotations
+
 import asyncio
 import hashlib
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
-from typing import ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from typing_extensions import override
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.cluster.handlers import STOPPED, AttemptError, changed
+from garbagetruck.cluster.handlers import STOPPED, AttemptError, changed, importing_libraries
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
@@ -42,9 +45,12 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.handlers.sql.connections import CommitUnknownError, ConflictError, Connections, Transaction
+from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, ConflictError
 from garbagetruck.cluster.handlers.sql.options import SCHEME, Catalogue, SqlOptions, Statement, read_password, stores_of
 from garbagetruck.cluster.handlers.sql.parameters import SqlText, built_in_values
+
+if TYPE_CHECKING:
+    from garbagetruck.cluster.handlers.sql.connections import Connections, Transaction
 
 OBSERVED_ROWS_MAX = 1_000
 CHECK_TIMEOUT_S = 20.0
@@ -100,7 +106,7 @@ class SqlHandler(Handler):
     @override
     async def start(self) -> None:
         await self._run_blocking(self._check_password_file)  # report a bad file now, not at the first cleanup
-        self._connections = Connections(self._name, self._options)
+        self._connections = await self._run_blocking(self._make_connections)
         await self._connections.open()
 
     @override
@@ -139,15 +145,21 @@ class SqlHandler(Handler):
         except AttemptError as error:
             return error.result(untouched=not isinstance(error, CommitUnknownError))
 
+    def _make_connections(self) -> Connections:
+        with importing_libraries():
+            from garbagetruck.cluster.handlers.sql.connections import Connections
+        return Connections(self._name, self._options)
+
     def _check_password_file(self) -> None:
         if self._options.password_file:
             read_password(self._name, self._options.password_file)
 
     async def _check(self) -> list[str]:
         problems: list[str] = []
-        connections = Connections(self._name, self._options)
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            connections = self._make_connections()
+            async with AsyncExitStack() as opened, asyncio.timeout(CHECK_TIMEOUT_S):
+                opened.push_async_callback(connections.close)
                 await connections.open()
                 self._check_password_file()
                 for statement in self._catalogue.statements.values():
@@ -156,8 +168,6 @@ class SqlHandler(Handler):
             problems.append(str(error))
         except TimeoutError:
             problems.append(f"the database did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached")
-        finally:
-            await connections.close()
         return problems
 
 

@@ -48,10 +48,12 @@ def handler_of(folder, cluster, user):
 
 
 @asynccontextmanager
-async def served(folder, user=None, **answers):
+async def served(folder, user=None, asked=None, **answers):
     """A started handler, whose server has one pod unless `answers` says otherwise for a method."""
 
     async def answer(request):
+        if asked is not None:
+            asked.append(request.method)
         if request.headers["Authorization"] != f"Bearer {TOKEN}":
             return status(401)()
         if request.path == "/api/v1":
@@ -101,6 +103,14 @@ async def test_unexpected_response_is_not_gone(tmp_path, method, answer, refused
     assert (result.verdict, result.retryable, result.of_target) == (Verdict.FAILED, True, False)
     assert result.untouched is (refused or method == "GET")
     assert TOKEN not in result.error
+
+
+@pytest.mark.parametrize("answer", [None, *(page(code, Location="/api/v1/a") for code in (301, 302, 307, 308, 503))])
+async def test_i8_delete_is_sent_once(tmp_path, answer):
+    asked = []
+    async with served(tmp_path, asked=asked, DELETE=answer) as handler:
+        await handler.clean(call_of(handler, POD, identity="u"))
+    assert asked[asked.index("DELETE") :] == ["DELETE"]
 
 
 async def test_status_429_postpones_cleanup(tmp_path):
