@@ -3,16 +3,15 @@
 Without an order they are the system's clocks. Wrong readings are recorded as proof. As on a real machine, only the wall
 clock jumps; monotonic clocks change their rate and keep what they gained. Any thread may read them.
 
-`install` makes all Python code in the process read this wall clock. It does not reach the timers of loops and the
-kernel, which only wait, nor pysyncobj's clock, which decides nothing (cluster/raft/README.md).
+`install` makes all our modules read this wall clock. It does not reach the timers of loops and the kernel, which only
+wait, nor pysyncobj's clock, which decides nothing (cluster/raft/README.md).
 """
 
+import sys
 import threading
 import time
 from collections.abc import Callable
 from types import ModuleType
-
-from grpc._cython import cygrpc  # type: ignore[attr-defined]  # compiled, and in no stub
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.processes.orders import Orders
@@ -66,14 +65,17 @@ class UnreliableClocks:
         return Clocks(monotonic_ns=self._monotonic_ns, boottime_ns=self._boottime_ns, wall_ns=self._wall_ns)
 
     def install(self) -> None:
-        """Replace Python's wall clock permanently, for the whole process."""
-        # gRPC computes a call's remaining time from both the system's wall clock and Python's. A real jump moves both,
-        # so this one must not move only Python's.
-        untouched = ModuleType(time.__name__)
-        vars(untouched).update(vars(time))
-        cygrpc.time = untouched
-        time.time_ns = self._wall_ns
-        time.time = lambda: self._wall_ns() / NS_PER_S
+        """Replace the module `time` for good: in our modules, and in all that are imported later.
+
+        Import gRPC before. It computes a call's remaining time from both the system's wall clock and Python's, and a
+        real jump moves both.
+        """
+        real, shifted = time, ModuleType(time.__name__)
+        vars(shifted).update(vars(real), time_ns=self._wall_ns, time=lambda: self._wall_ns() / NS_PER_S)
+        sys.modules[real.__name__] = shifted
+        for name, module in sys.modules.copy().items():
+            if name.startswith("garbagetruck.") and vars(module).get("time") is real:
+                vars(module)["time"] = shifted
 
     def _monotonic_ns(self) -> int:
         with self._lock:

@@ -23,8 +23,8 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import ClassVar, Literal
 from urllib.parse import quote, unquote, urlsplit
@@ -32,11 +32,10 @@ from urllib.parse import quote, unquote, urlsplit
 import aiohttp
 import msgspec
 from aiohttp.abc import AbstractResolver, ResolveResult
-from aiohttp.connector import Connection
 from typing_extensions import override
 from yarl import URL
 
-from garbagetruck.cluster.handlers import STOPPED, services
+from garbagetruck.cluster.handlers import STOPPED, Replaceable, services
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Store
 from garbagetruck.cluster.handlers.services import PORTS, AddressRefusedError, Resolve, secrets_in, shown
@@ -258,7 +257,8 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     slash_at_end: ClassVar[bool] = True
 
     _sent_secrets: tuple[str, ...] = ()
-    _session: aiohttp.ClientSession | None = None
+    _session: Replaceable[aiohttp.ClientSession] | None = None
+    _context: ssl.SSLContext | None = None
 
     @property
     def _base(self) -> str:
@@ -287,30 +287,33 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
 
     @override
     async def start(self) -> None:
-        context = await self._run_blocking(self._load)
+        self._context = await self._run_blocking(self._load)
         self._sent_secrets = secrets_in(self._options.headers.values())
-        self._session = aiohttp.ClientSession(
+        self._session = self._new_session()
+
+    def _new_session(self) -> Replaceable[aiohttp.ClientSession]:
+        session = aiohttp.ClientSession(
             headers={"Accept-Encoding": "identity", "User-Agent": "garbagetruck", **self._options.headers},
             connector=aiohttp.TCPConnector(
                 limit=0,  # the executor's slots are the limit
                 resolver=_CheckingResolver(self._allowed, self._resolve),
                 ttl_dns_cache=services.RESOLVED_FOR_S,
-                ssl=True if context is None else context,
+                ssl=self._context or True,
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=(send_once,),
-            response_class=_Response,
             auto_decompress=False,
             trust_env=False,
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
         )
+        return Replaceable(session, aiohttp.ClientSession.close)
 
     @override
     async def stop(self) -> None:
         session, self._session = self._session, None
         if session is not None:
-            await session.close()
+            await session.release()
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
@@ -340,13 +343,13 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         said = "no answer in time" if isinstance(error, TimeoutError) else f"{type(error).__name__}{shown(str(error))}"
         return f"{self._options.method} {self._shown_base}: {said}"
 
-    def _request(
-        self, method: str, path: str, call: CleanupCall
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+    @asynccontextmanager
+    async def _request(self, method: str, path: str, call: CleanupCall) -> AsyncIterator[aiohttp.ClientResponse]:
         """One request, which nothing repeats or redirects. `path` is encoded, and below the base."""
-        assert self._session is not None, "the handler was started"
+        used = self._session
+        assert used is not None, "the handler was started"
         body = json.dumps(_body(call)).encode() if method == "POST" else b""
-        return self._session.request(
+        request = used.value.request(
             method,
             URL(f"{self._base}/{path}", encoded=True),  # or it would be sent in another encoding than it was signed in
             headers=self._headers(call, method, f"{self._options.base_path}/{path}", body),
@@ -355,6 +358,12 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
             server_hostname=self._options.tls.server_name or None,
             timeout=aiohttp.ClientTimeout(total=max(call.remaining_s(), 0.001), connect=CONNECT_TIMEOUT_S),  # 0: none
         )
+        async with used.use(), request as response:
+            if response.status == MISDIRECTED and self._session is used:
+                # The next attempt needs another connection (RFC 9110 section 15.5.20). This one may be in the pool.
+                self._session = self._new_session()
+                await used.release()
+            yield response
 
     def _is_from_service(self, response: aiohttp.ClientResponse) -> bool:
         return not self._options.answer_header or self._options.answer_header in response.headers
@@ -414,21 +423,6 @@ class _CheckingResolver(AbstractResolver):
     @override
     async def close(self) -> None:
         pass
-
-
-class _Response(aiohttp.ClientResponse):
-    """Drops the connection after a 421, so that the next attempt uses another (RFC 9110 section 15.5.20).
-
-    `close` is too late for that: aiohttp returns a connection to its pool as soon as the body has arrived.
-    """
-
-    @override
-    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
-        protocol = connection.protocol
-        await super().start(connection)
-        if self.status == MISDIRECTED and protocol is not None:
-            self.content.on_eof(protocol.close)
-        return self
 
 
 class ConnectionBrokenError(aiohttp.ClientError):

@@ -14,7 +14,6 @@ import socket
 import ssl
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import structlog
 from aiohttp import web
@@ -62,23 +61,44 @@ class Certificate:
         return self._context
 
 
-class _Connection(web.RequestHandler):
-    def __init__(self, server: web.Server) -> None:
-        options: dict[str, Any] = {"access_log": None, "auto_decompress": False}
-        super().__init__(server, loop=asyncio.get_running_loop(), **options)
+class _Connection(asyncio.Protocol):
+    """Passes everything on to aiohttp's protocol, which does not tell when its connection has ended."""
+
+    def __init__(self, inner: asyncio.Protocol) -> None:
+        self._inner = inner
         self.has_asked = False
         self.ended = asyncio.Event()
 
     @override
-    def connection_lost(self, exc: BaseException | None) -> None:
-        super().connection_lost(exc)
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._inner.connection_made(transport)
+
+    @override
+    def data_received(self, data: bytes) -> None:
+        self._inner.data_received(data)
+
+    @override
+    def eof_received(self) -> bool | None:
+        return self._inner.eof_received()
+
+    @override
+    def pause_writing(self) -> None:
+        self._inner.pause_writing()
+
+    @override
+    def resume_writing(self) -> None:
+        self._inner.resume_writing()
+
+    @override
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._inner.connection_lost(exc)
         self.ended.set()
 
 
 @web.middleware
 async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
-    assert isinstance(request.protocol, _Connection)
-    request.protocol.has_asked = True
+    if request.transport is not None and isinstance(connection := request.transport.get_protocol(), _Connection):
+        connection.has_asked = True
     return await handler(request)
 
 
@@ -93,7 +113,9 @@ class Listener:
     def __init__(self, app: web.Application, certificate: Certificate | None) -> None:
         app.middlewares.append(_note_request)
         app.on_response_prepare.append(_close_after)
-        self._runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=ROOM_WAIT_S)
+        self._runner = web.AppRunner(
+            app, handler_cancellation=True, shutdown_timeout=ROOM_WAIT_S, access_log=None, auto_decompress=False
+        )
         self._certificate = certificate
         self._accepting: dict[asyncio.Task[None], socket.socket] = {}
         self._open: dict[asyncio.Task[None], _Connection] = {}
@@ -146,7 +168,7 @@ class Listener:
                 _log.warning("http_accept_failed", reason=str(error))
                 await asyncio.sleep(ROOM_WAIT_S)
                 continue
-            connection = _Connection(self._runner.server)
+            connection = _Connection(self._runner.server())
             task = asyncio.create_task(self._serve(accepted, connection))
             self._open[task] = connection
             task.add_done_callback(self._open.pop)

@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 import garbagetruck
@@ -108,5 +109,33 @@ def advised():
         in_multiprocessing("spawn", connect_anew)
 
 
+def beside_another_library():
+    """Its channel is open at one fork before our first connection, and at one after it."""
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    import grpc.aio
+
+    async def fork_twice():
+        async with grpc.aio.insecure_channel(ENDPOINTS.split(",")[0]) as channel:
+            await channel.channel_ready()
+            in_multiprocessing("fork", connect_anew)
+            portal.GRPC_STOP_S_MAX = 0.1  # that channel's threads will not end
+            connect_anew()
+            in_multiprocessing("fork", connect_anew)
+
+    asyncio.run(fork_twice())
+
+
+def threads():
+    """gRPC has no public way to tell whether it runs, so the client knows its threads by their names."""
+    with garbagetruck.connect_sync(ENDPOINTS, timeout=PATIENCE_S) as truck:
+        truck.status()
+        ours = {each.native_id for each in threading.enumerate()}
+        names = {
+            (each / "comm").read_bytes() for each in Path("/proc/self/task").iterdir() if int(each.name) not in ours
+        }
+        print(any(portal.GRPC_POLLER in each.name for each in threading.enumerate()))
+    print(bool(names), [each for each in names if not each.startswith(portal.GRPC_THREAD_NAMES)])
+
+
 if __name__ == "__main__":
-    {"connected": connected, "advised": advised}[SCENARIO]()
+    {"connected": connected, "advised": advised, "beside": beside_another_library, "threads": threads}[SCENARIO]()

@@ -69,6 +69,14 @@ def test_recommended_fork_patterns_work(shared):
     assert seen_by_children(shared, "advised") == ["works"] * 3
 
 
+def test_fork_beside_another_librarys_channel_is_refused(shared):
+    assert ["connect only after forking" in line for line in seen_by_children(shared, "beside")] == [True] * 2
+
+
+def test_client_knows_all_threads_of_grpc(shared):
+    assert seen_by_children(shared, "threads") == ["True", "True []"]
+
+
 def runs(process):
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE

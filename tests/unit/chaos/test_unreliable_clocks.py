@@ -114,7 +114,7 @@ def test_clock_is_monotonic_across_threads(tmp_path: Path) -> None:
 
 
 JUMPED = """
-import asyncio, sys, time
+import asyncio, sys
 from datetime import datetime, UTC
 from pathlib import Path
 import grpc.aio
@@ -140,7 +140,9 @@ left_s = []
 orders = Orders(Path(sys.argv[1]))
 orders.give("wall 86400")
 UnreliableClocks(orders).install()
-off_s = time.time() - datetime.now(UTC).timestamp()
+import time as imported_later
+from garbagetruck.cluster.node.world import time  # as in a module of ours that was imported before
+off_s = imported_later.time() - datetime.now(UTC).timestamp()
 asyncio.run(main())
 print(round(off_s), round(time.time_ns() / 1e9 - datetime.now(UTC).timestamp()), round(left_s[0]))
 """
