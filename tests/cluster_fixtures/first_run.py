@@ -12,11 +12,11 @@ from tests.support.waiting import until
 
 
 @contextmanager
-def up_with_tls(command, folder, *, nodes):
+def up_with_tls(command, folder, *more_flags, nodes):
     """Yield the content of `cluster.json` once `up` is ready. Afterwards Ctrl-C must end every process quietly."""
     flags = [f"--data-dir={folder}", f"--nodes={nodes}", f"--base-port={free_base_port(nodes)}", "--tls"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen([*command, "up", *flags], start_new_session=True, **pipes) as up:
+    with subprocess.Popen([*command, "up", *flags, *more_flags], start_new_session=True, **pipes) as up:
         try:
             assert up.stdout.readline().startswith("ready"), up.stderr.read()
             cluster = json.loads((folder / "cluster.json").read_text())

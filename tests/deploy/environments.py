@@ -1,15 +1,50 @@
 """Makes the Python environments and the wheels that tests of installation need."""
 
 import json
+import os
 import shutil
 import sys
 import zipfile
 
 from packaging.utils import canonicalize_name
 
-from tests.architecture.checkout import ROOT
+from tests.architecture.checkout import ROOT, project_table
 from tests.deploy.files import run
 from tests.programs import leave_out
+
+TEST_TOOLS = [
+    each
+    for each in project_table()["dependency-groups"]["dev"]
+    if each.startswith(("freezegun", "grpcio-status", "hypothesis", "pytest"))
+]
+SUITES = {
+    "formats": "released unit/storage integration/raft/test_snapshots.py",
+    "api-and-console": "unit/api unit/observe",
+    "command-line": "unit/cli/test_every_command.py unit/cli/test_exits.py unit/cli/test_config.py"
+    " unit/cli/test_render.py unit/cli/test_bench.py unit/cli/test_tls.py unit/cli/test_trash.py",
+    "clients": "unit/client end_to_end/test_three_nodes.py end_to_end/test_security.py end_to_end/test_holders.py",
+    "handlers": "integration/cleanup/test_grpc_handler.py integration/cleanup/test_http_handler.py"
+    " integration/cleanup/test_kubernetes_answers.py integration/cleanup/test_s3_answers.py"
+    " integration/cleanup/test_http_security.py integration/cleanup/test_s3_accounts.py"
+    " integration/cleanup/test_bucket_listing.py integration/cleanup/test_store_tls.py"
+    " integration/cleanup/test_s3_handler.py integration/cleanup/test_sql_handler.py",
+    "fixture": "integration/testing",
+}
+"""The tests that depend most on how libraries behave."""
+
+
+def run_suite(python, suite, folder, *options):
+    """Run one of `SUITES` in an environment that has `TEST_TOOLS`."""
+    chosen = ["-m", "not long", *options, *(f"tests/{each}" for each in SUITES[suite].split())]
+    # Libraries use deprecated parts of each other.
+    fixed = ["-q", "-W", "ignore::DeprecationWarning", "-p", "no:cacheprovider", f"--basetemp={folder}"]
+    path = os.pathsep.join([f"{sys.prefix}/programs/bin", *os.get_exec_path()])
+    print(run(python, "-m", "pytest", *fixed, *chosen, cwd=ROOT, env=os.environ | {"PATH": path}))
+
+
+def repository():
+    """The git address of the last commit."""
+    return f"file://localhost{ROOT}@{run('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
 
 
 def virtual_environment(folder):

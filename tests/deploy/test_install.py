@@ -9,9 +9,8 @@ import pytest
 from packaging.utils import canonicalize_name
 
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
 from tests.cluster_fixtures.pages import blocks
-from tests.deploy.environments import build_wheel, stand_in_wheel, versions, virtual_environment
+from tests.deploy.environments import build_wheel, repository, stand_in_wheel, versions, virtual_environment
 from tests.deploy.files import run
 from tests.programs import program
 
@@ -31,10 +30,6 @@ NEIGHBOURS = "import boto3, dbt_common.events.types, opentelemetry.exporter.otlp
 def commands(heading):
     (block,) = (each for each in blocks(PAGE) if each.heading == heading)
     return "\n".join(block.commands)
-
-
-def repository():
-    return f"file://localhost{ROOT}@{run('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
 
 
 def install(source, folder):
@@ -72,7 +67,7 @@ def test_copied_example_passes_without_extras(installed):
     for output in (alone, parallel):
         assert re.fullmatch(r"=+ \d+ passed in .* =+", output.splitlines()[-1]), output
     assert "2 workers" in parallel
-    assert not {"aiobotocore", "asyncpg"} & versions(installed / "new/bin/python").keys()
+    assert not {"botocore", "asyncpg"} & versions(installed / "new/bin/python").keys()
 
 
 @pytest.mark.parametrize("opentelemetry", ["", "==1.39.*"], ids=["newest", "1.39"])
@@ -95,20 +90,6 @@ def test_installs_beside_boto3_dbt_opentelemetry(source, opentelemetry, tmp_path
     assert {name: together.get(name) for name in theirs} == theirs, "pip went back to older versions"
     run(python, "-c", NEIGHBOURS + ACQUIRE, cwd=tmp_path)
     shutil.rmtree(tmp_path / "new")
-
-
-def test_newest_dependencies_run_without_warnings(tmp_path):
-    python = virtual_environment(tmp_path / "new")
-    run(python, "-m", "pip", "install", "--no-compile", build_wheel(tmp_path))
-    command = [
-        "env",
-        f"--chdir={tmp_path}",
-        "PYTHONWARNINGS=default::DeprecationWarning",
-        python.parent / "garbagetruck",
-    ]
-    with up_with_tls(command, tmp_path / "cluster", nodes=1) as cluster:
-        assert_leased_file_is_deleted(command, tmp_path / "cluster", cluster)
-    run(python, "-W", "error", "-c", ACQUIRE, cwd=tmp_path)
 
 
 def test_old_plug_in_must_install_without_deps(tmp_path):

@@ -33,10 +33,10 @@ def test_the_unit_is_valid_and_hardened(tmp_path):
     run(program("systemd-analyze"), "security", "--offline=true", "--threshold=20", copy)
 
 
-def test_actionlint_accepts_workflow():
-    workflow = DEPLOY.parent / ".github/workflows/ci.yml"
-    run(program("actionlint"), workflow)
-    assert yaml.safe_load(workflow.read_text())["jobs"]["test"]["steps"][-1] == {"run": ".ci/run"}
+def test_actionlint_accepts_workflows():
+    folder = DEPLOY.parent / ".github/workflows"
+    run(program("actionlint"), *folder.iterdir())
+    assert yaml.safe_load((folder / "ci.yml").read_text())["jobs"]["test"]["steps"][-1] == {"run": ".ci/run"}
 
 
 def test_hadolint_accepts_the_images():

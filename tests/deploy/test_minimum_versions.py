@@ -12,24 +12,12 @@ from packaging.version import Version
 
 from tests.architecture.checkout import ROOT, project_table
 from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
-from tests.deploy.environments import conda_python, versions, virtual_environment
+from tests.deploy.environments import SUITES, TEST_TOOLS, conda_python, run_suite, versions, virtual_environment
 from tests.deploy.files import run
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1800)]
 
 PROJECT = project_table()["project"]
-TEST_TOOLS = re.compile("freezegun|grpcio-status|hypothesis|pytest")
-SUITES = {
-    "formats": "released unit/storage integration/raft/test_snapshots.py",
-    "api-and-console": "unit/api unit/observe",
-    "command-line": "unit/cli/test_every_command.py unit/cli/test_exits.py unit/cli/test_config.py"
-    " unit/cli/test_render.py unit/cli/test_bench.py unit/cli/test_tls.py unit/cli/test_trash.py",
-    "clients": "unit/client end_to_end/test_three_nodes.py end_to_end/test_security.py",
-    "handlers": "integration/cleanup/test_grpc_handler.py integration/cleanup/test_http_handler.py"
-    " integration/cleanup/test_kubernetes_answers.py integration/cleanup/test_s3_answers.py"
-    " integration/cleanup/test_s3_handler.py integration/cleanup/test_sql_handler.py",
-    "fixture": "integration/testing",
-}
 NEED_NEWER_LIBRARIES = (
     "test_common_keys_and_names_pass",  # old gRPC ignores the common name of a certificate that also has a URI
     "test_every_parameter_has_help_text",  # old typer with click 8.5 drops the help of arguments
@@ -61,8 +49,7 @@ def python(tmp_path_factory):
     folder, oldest = tmp_path_factory.mktemp("floors") / "python", PROJECT["requires-python"].removeprefix(">=")
     found = virtual_environment(folder) if sys.version.startswith(f"{oldest}.") else conda_python(oldest, folder)
     pins = [f"{name}=={version}" for name, version in floors().items()]
-    tools = [each for each in project_table()["dependency-groups"]["dev"] if TEST_TOOLS.match(each)]
-    run(found, "-m", "pip", "install", "--no-compile", "--editable", ROOT, *pins, *tools)
+    run(found, "-m", "pip", "install", "--no-compile", "--editable", ROOT, *pins, *TEST_TOOLS)
     yield found
     shutil.rmtree(folder)
 
@@ -88,12 +75,7 @@ def test_bench_draws_its_chart(python, tmp_path):
 
 @pytest.mark.parametrize("suite", SUITES)
 def test_suite_passes(python, suite, tmp_path):
-    chosen = ["-m", "not long", "-k", " and ".join(f"not {each}" for each in NEED_NEWER_LIBRARIES)]
-    chosen += [f"tests/{each}" for each in SUITES[suite].split()]
-    # Old libraries use deprecated parts of newer ones.
-    options = ["-q", "-W", "ignore::DeprecationWarning", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
-    path = os.pathsep.join([f"{sys.prefix}/programs/bin", *os.get_exec_path()])
-    print(run(python, "-m", "pytest", *options, *chosen, cwd=ROOT, env=os.environ | {"PATH": path}))
+    run_suite(python, suite, tmp_path, "-k", " and ".join(f"not {each}" for each in NEED_NEWER_LIBRARIES))
 
 
 def test_fixture_works_with_oldest_pytest(python, tmp_path):
