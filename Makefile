@@ -9,6 +9,8 @@ PYTHON ?= $(shell for candidate in python3 python3.14 python3.13 python3.12 pyth
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 # The pins are complete, and Python compiles the few modules that are used when it imports them.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-compile
+# Further arguments for pytest, given on the command line.
+PYTEST :=
 
 RUNTIME := $(VENV)/.runtime-installed
 DEVELOPMENT := $(VENV)/.dev-installed
@@ -20,7 +22,7 @@ DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test up bench chaos disaster format format-check lint types imports proto proto-lint generated \
+.PHONY: help demo test quick up bench chaos disaster format format-check lint types imports proto proto-lint generated \
 	reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
@@ -54,11 +56,17 @@ disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored
 
 # Installation and static checks run side by side. The tests then have the machine to themselves. Their seed is fixed,
 # so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
+STATIC_CHECKS = $(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports generated
 test: export GARBAGETRUCK_TEST_SEED ?= 1
 test: export PYTHONHASHSEED ?= 1
 test: ## every check, and every test but the long ones; what CI calls
-	@$(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports generated
+	+@$(STATIC_CHECKS)
 	$(PYTEST_ALL)
+
+# The slowest tests that it ran are listed at the end. `make pytest PYTEST=--record-durations` renews the record.
+quick: ## the static checks, and the tests that tests/durations.txt does not call slow
+	+@$(STATIC_CHECKS)
+	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 
 format: $(DEVELOPMENT) $(PROGRAMS) ## rewrite the code in the project's format
 	$(BIN)/ruff check --quiet --select I --fix .
@@ -94,15 +102,15 @@ generated: $(DEVELOPMENT) ## is the generated code what its source gives
 
 # Four workers for two cores, because many tests wait. Tests that start clusters share one worker (tests/conftest.py),
 # so that clusters do not starve each other. Simulations run at a low priority.
-PYTEST_ALL = $(BIN)/python -m pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder -m "not long"
+PYTEST_ALL = $(BIN)/python -m pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder -m "not long" $(PYTEST)
 pytest: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## every test but the long ones
 	$(PYTEST_ALL)
 
-unit: $(DEVELOPMENT) ## the quick tests only
+unit: $(DEVELOPMENT) ## the tests in tests/unit
 	$(BIN)/python -m pytest tests/unit -m "not long"
 
-deploy-check: $(DEVELOPMENT) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## deployments, installation, every Python
-	$(BIN)/python -m pytest tests/deploy
+deploy-check: $(DEVELOPMENT) $(PROGRAMS) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## deployments, installation, every Python
+	$(BIN)/python -m pytest tests/deploy $(PYTEST)
 
 # ---- Environment -----------------------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ import structlog
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
 from garbagetruck.base.forking import turn_fork_handlers_off
+from tests import durations
 from tests.programs import LEFT_OUT
 
 turn_fork_handlers_off()  # as in a node; the tests import gRPC before a client connects
@@ -93,6 +94,10 @@ def _logging_as_it_was(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             each.disabled = False  # a library that sets logging up disables all that there are
 
 
+def pytest_addoption(parser):
+    parser.addoption("--record-durations", action="store_true", help="write the slow tests into tests/durations.txt")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """What collection creates lives until the end, so the garbage collector need not scan it, now or later."""
@@ -110,7 +115,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     parts = {path: path.relative_to(_TESTS).with_suffix("").parts for path in {item.path for item in items}}
     # The users of the shared cluster follow each other, because it costs processor time even while idle.
     items.sort(key=lambda item: (_ORDER.index(parts[item.path][0]), "_shared_cluster" in item.fixturenames))
+    slow = durations.recorded()
     for item in items:
+        if durations.function_of(item.nodeid) in slow:
+            item.add_marker("slow")
         if "seed" in item.fixturenames or is_hypothesis_test(item.obj):
             item.add_marker("randomized")
         if item.get_closest_marker("xdist_group") is None:
@@ -121,6 +129,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_terminal_summary(terminalreporter):
     """Name the programs that were missing, after all other summaries."""
     results = yield
+    if terminalreporter.config.getoption("record_durations"):
+        durations.record(each for reports in terminalreporter.stats.values() for each in reports)
     reasons = (report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
     if missing := Counter(reason.partition(LEFT_OUT)[2] for reason in reasons if LEFT_OUT in reason):
         terminalreporter.section("LEFT OUT, because programs are missing")

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests import durations
 from tests.architecture.checkout import ROOT
 
 
@@ -27,3 +28,17 @@ def test_every_collection_finds_the_same_tests() -> None:
     first, second = collect("1"), collect("2")
     assert first
     assert [name for name, again in zip(first, second, strict=True) if name != again] == []
+
+
+def test_record_of_durations_keeps_only_slow_tests(tmp_path):
+    def report(name, seconds):
+        return pytest.TestReport(name, ("", 0, ""), {}, "passed", None, "call", duration=seconds)
+
+    path, other = (
+        tmp_path / "durations.txt",
+        "tests/architecture/test_test_distribution.py::test_the_test_runner_honours_groups",
+    )
+    path.write_text(f"{other} 3.00\ntests/gone.py::test_gone 3.00\na.py::test_now_quick 3.00\n")
+    ran = {"a.py::test_now_quick": 0.01, "a.py::test_slow[a b]@group": 1.0, "a.py::test_slow[c]@group": 3.0}
+    durations.record([report(*each) for each in ran.items()], path)
+    assert durations.recorded(path) == {other: 3.0, "a.py::test_slow": 2.0}

@@ -298,7 +298,7 @@ async def cluster(tmp_path, monkeypatch):
         yield Cluster(api, monkeypatch)
 
 
-@pytest.fixture(params=["python", *(pytest.param(each, marks=pytest.mark.long) for each in ("node", "exec"))])
+@pytest.fixture(params=["python", "node", "exec"])
 async def holder(request, cluster, command_of):
     async with holder_of(request.param, command_of) as made:
         yield made
@@ -381,7 +381,7 @@ async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     await holder.lost()
 
 
-@pytest.mark.parametrize("holder", ["python", pytest.param("node", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("holder", ["python", "node"], indirect=True)
 @pytest.mark.parametrize("ending", ["completed", "failed"])
 async def test_i14_i15_session_repeats_a_release_that_the_backup_lacks(cluster, holder, ending):
     await begin(holder, cluster)
@@ -394,7 +394,7 @@ async def test_i14_i15_session_repeats_a_release_that_the_backup_lacks(cluster, 
     assert cluster.machine.is_kept("file:/a") is (ending == "completed")
 
 
-@pytest.mark.parametrize("holder", ["python", pytest.param("node", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("holder", ["python", "node"], indirect=True)
 async def test_i15_session_releases_a_leaked_lease_again_after_a_restore(cluster, holder):
     await begin(holder, cluster)
     cluster.lose_answers.append(AcquireLease)
