@@ -47,7 +47,7 @@ async def run_directly(call: Callable[[], ResultT]) -> ResultT:
     return call()
 
 
-async def run_in_daemon_thread(call: Callable[[], ResultT]) -> ResultT:
+def run_in_daemon_thread(call: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
     """For a rare call that may hang: it takes no thread from a pool, and does not keep the process from ending."""
     outcome: Future[ResultT] = Future()
     outcome.set_running_or_notify_cancel()
@@ -59,7 +59,7 @@ async def run_in_daemon_thread(call: Callable[[], ResultT]) -> ResultT:
             outcome.set_exception(error)
 
     threading.Thread(target=run, name="handler-call", daemon=True).start()
-    return await asyncio.wrap_future(outcome)
+    return asyncio.wrap_future(outcome)
 
 
 class OneAtATime:

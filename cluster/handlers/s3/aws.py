@@ -1,12 +1,10 @@
-"""What the `s3` handler takes from botocore: a bucket's address, the machine's credentials, and AWS's signature.
+"""What the `s3` handler takes from botocore, which sends nothing to the store: addresses, credentials, signatures."""
 
-botocore sends no request to the store, so it cannot repeat or redirect one.
-"""
-
+import asyncio
 import ssl
+import time
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import dataclass
 from typing import Any
 
 from botocore.auth import S3SigV4Auth
@@ -19,77 +17,69 @@ from botocore.session import get_session
 from yarl import URL
 
 from garbagetruck.base.reading import pem_path
+from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.s3 import google
 from garbagetruck.cluster.handlers.s3.options import S3Options
 
-
-@dataclass(frozen=True, slots=True)
-class Address:
-    """Where a bucket's requests go, and the region and service for which they are signed."""
-
-    url: URL
-    region: str
-    service: str
+CREDENTIALS_PAUSE_S = 1.0
+"""The least time between two readings of the machine's credentials."""
 
 
 class Account:
     """The buckets of one store, and the credentials for them. Making it reads files, and connects to nothing."""
 
     def __init__(self, options: S3Options) -> None:
-        self._options = options
-        self.addresses = _find_addresses(options)
-        self.tls = _tls_context(options.tls_authority)
-        given = options.credentials
-        self._keys: Any = given and Credentials(given.access_key_id, given.secret_access_key, given.session_token)
+        self._options, given = options, options.credentials
+        self._given = given and Credentials(given.access_key_id, given.secret_access_key, given.session_token)
         self._source: Any = None
+        self._reading: asyncio.Future[Any] | None = None
+        self._read_at_s = 0.0
         self.is_stale = True
-        """Whether to search for credentials, as after the store has refused them."""
+        """Whether to search for the machine's credentials again. botocore by itself only renews what it has found."""
+        presigned = _presign(options)
+        self.urls = {bucket: url.with_query(None) for bucket, url in presigned.items()}
+        self.scopes = {bucket: url.query["X-Amz-Credential"].split("/")[2:4] for bucket, url in presigned.items()}
+        """The region and the service for which a bucket's requests are signed."""
+        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default of Python 3.13 is stricter than AWS's tools
+        with pem_path(options.tls_authority or get_cert_path(verify=True)) as path:
+            self.tls.load_verify_locations(path)
+        if not options.tls_authority:
+            self.tls.load_default_certs()
 
-    def read_keys(self) -> None:
-        """Bring the machine's keys up to date. Blocks, and raises what their source raises.
-
-        botocore renews keys that expire, but by itself it searches for their source only once.
-        """
-        if self.is_stale:
-            session = get_session()  # a session reads its files once
-            session.set_config_variable("region", self._options.region)
-            self._source, self.is_stale = session.get_credentials() or self._source, False
-        if self._source is None:
-            raise NoCredentialsError
-        self._keys = self._source.get_frozen_credentials()
-
-    def sign(self, bucket: str, method: str, url: URL, headers: Mapping[str, str], body: bytes) -> Mapping[str, str]:
-        """Return `headers` with those of the signature. They include `Host`."""
+    async def sign(self, bucket: str, method: str, url: URL, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
+        """Add the signature to `headers`, which include `Host`. Raises what the source of the credentials raises."""
+        keys: Any = self._given or await self._machines_keys()
         if self._options.fence == "gcs":
-            return google.sign(self._keys.access_key, self._keys.secret_key, method, url, headers, body)
-        request, address = AWSRequest(method, str(url), headers, body), self.addresses[bucket]
-        S3SigV4Auth(self._keys, address.service, address.region).add_auth(request)
+            return google.sign(keys.access_key, keys.secret_key, method, url, headers, body)
+        request, (region, service) = AWSRequest(method, str(url), headers, body), self.scopes[bucket]
+        S3SigV4Auth(keys, service, region).add_auth(request)
         return dict(request.headers.items())
 
+    async def _machines_keys(self) -> Any:
+        """All requests share one reading, so one that hangs takes one thread."""
+        if self._reading is None or (self._reading.done() and time.monotonic() >= self._read_at_s):
+            self._reading = run_in_daemon_thread(self._read_keys)
+        return await asyncio.shield(self._reading)
 
-def _find_addresses(options: S3Options) -> dict[str, Address]:
-    """A presigned URL shows what botocore's rules make of partitions, FIPS, dual stack and the bucket's name."""
-    config = Config(
-        signature_version="s3v4",
-        s3={"addressing_style": "path" if options.path_style else "virtual"},
-        ignore_configured_endpoint_urls=True,
-    )
-    unused: dict[str, Any] = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
-    endpoint_url, addresses = options.endpoint_url or None, {}
-    client = get_session().create_client("s3", options.region, endpoint_url=endpoint_url, config=config, **unused)
-    with closing(client):
-        for bucket in options.buckets:
-            url = URL(client.generate_presigned_url("head_bucket", {"Bucket": bucket}))
-            _key, _day, region, service, _ = url.query["X-Amz-Credential"].split("/")
-            addresses[bucket] = Address(url.with_query(None), region, service)
-    return addresses
+    def _read_keys(self) -> Any:
+        try:
+            if self.is_stale:
+                session = get_session()  # a session reads its files once
+                session.set_config_variable("region", self._options.region)
+                self._source = session.get_credentials() or self._source
+            self.is_stale = True  # unless the source answers
+            if self._source is None:
+                raise NoCredentialsError
+            keys, self.is_stale = self._source.get_frozen_credentials(), False
+            return keys
+        finally:
+            self._read_at_s = time.monotonic() + CREDENTIALS_PAUSE_S
 
 
-def _tls_context(authority: str) -> ssl.SSLContext:
-    """Not `create_default_context`: since Python 3.13 it rejects private authorities that AWS's own tools accept."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    with pem_path(authority or get_cert_path(verify=True)) as path:
-        context.load_verify_locations(path)
-    if not authority:
-        context.load_default_certs()
-    return context
+def _presign(options: S3Options) -> dict[str, URL]:
+    """A presigned URL shows what botocore's rules make of partitions, FIPS, dual stack and a bucket's name."""
+    style = {"addressing_style": "path" if options.path_style else "virtual"}
+    config = Config(signature_version="s3v4", s3=style, ignore_configured_endpoint_urls=True)
+    given = {"endpoint_url": options.endpoint_url or None, "aws_access_key_id": "-", "aws_secret_access_key": "-"}
+    with closing(get_session().create_client("s3", options.region, config=config, **given)) as client:
+        return {each: URL(client.generate_presigned_url("head_bucket", {"Bucket": each})) for each in options.buckets}

@@ -12,14 +12,13 @@ Must not know: claims, what an answer means. Runs on one event loop.
 import asyncio
 import base64
 import hashlib
-import time
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, unquote_plus, urlencode
 from xml.etree import ElementTree as ET
 
 import aiohttp
@@ -27,7 +26,7 @@ from yarl import URL
 
 from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.cluster.handlers import importing_libraries
-from garbagetruck.cluster.handlers.blocking import OneAtATime, run_in_daemon_thread
+from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.http import send_once
 from garbagetruck.cluster.handlers.s3.errors import StoreError, one_line, refusal
 from garbagetruck.cluster.handlers.s3.options import S3Options
@@ -40,8 +39,6 @@ IDLE_S_MAX = 12.0
 """Of a connection. AWS closes one after 20 s, and a request that meets this fails."""
 REQUESTS_PER_TURN_MAX = 6
 """Of the loop. Preparing a request blocks it, and a batch may have hundreds."""
-CREDENTIALS_PAUSE_S = 1.0
-"""The least time between two readings of the machine's credentials."""
 
 _OPERATIONS = {
     "abort_multipart_upload": ("DELETE", ""),
@@ -51,7 +48,7 @@ _OPERATIONS = {
     "head_bucket": ("HEAD", ""),
     "head_object": ("HEAD", ""),
     "list_multipart_uploads": ("GET", "uploads"),
-    "list_object_versions": ("GET", "versions&encoding-type=url"),
+    "list_object_versions": ("GET", "versions&encoding-type=url"),  # XML cannot hold every key
     "list_objects_v2": ("GET", "list-type=2&encoding-type=url"),
     "list_parts": ("GET", ""),
     "put_object": ("PUT", ""),
@@ -68,7 +65,7 @@ class Answer:
     status: int
     headers: Mapping[str, str]
     """Their names may be written in any case."""
-    fields: Fields = field(default_factory=dict)
+    fields: Fields
     """The texts of the elements right below the document's root."""
     entries: defaultdict[str, list[Fields]] = field(default_factory=lambda: defaultdict(list))
     """The same elements by their names, each with the texts of its own elements."""
@@ -88,16 +85,12 @@ class StoreConnection:
         self._options = options
         self._session: aiohttp.ClientSession | None = None
         self._turns = asyncio.Semaphore(REQUESTS_PER_TURN_MAX)
-        self._in_thread = OneAtATime(run_in_daemon_thread)
-        self._reading_keys = asyncio.Lock()
-        self._read_keys_at_s = 0.0
-        self._keys_problem = ""
 
     async def open(self) -> None:
         """Connect to nothing yet, so that a node starts while the store is down. Raises `StoreError`."""
         assert self._session is None, "a connection is opened once at a time"
         try:
-            self._account = await self._in_thread(self._make_account)
+            self._account = await run_in_daemon_thread(self._make_account)
         except Exception as error:  # botocore has no one root for its errors
             raise StoreError(f"the store's client cannot be made: {error}") from error
         self._session = aiohttp.ClientSession(
@@ -130,26 +123,12 @@ class StoreConnection:
     async def request(
         self, operation: str, bucket: str, key: str = "", arguments: Fields | None = None, body: bytes = b""
     ) -> Answer:
-        """Send one request, whose arguments have S3's own names. Raises `StoreError` unless it succeeds."""
-        answer = await self.send(operation, bucket, key, arguments, body)
-        if answer.status < HTTPStatus.MULTIPLE_CHOICES:
-            return answer
-        refused = refusal(operation, answer.fields, answer.status, answer.headers)
-        if refused.denied and not refused.of_target:
-            self._account.is_stale = True
-        raise refused
-
-    async def send(
-        self, operation: str, bucket: str, key: str = "", arguments: Fields | None = None, body: bytes = b""
-    ) -> Answer:
-        """As `request`, but a refusal is an answer, too."""
+        """Send one request, whose arguments have S3's own names. Raises `StoreError`, but not for a refused `HEAD`."""
         (method, action), given = _OPERATIONS[operation], arguments or {}
         if method == "DELETE" and not (key and all(given.values())):  # it would mean the bucket, or have no condition
             raise StoreError(f"{operation}: the store listed an empty key, id or ETag", of_target=True)
-        if self._options.ambient_credentials:
-            await self._read_keys(operation)
         assert self._session is not None, "it was opened"
-        base = self._account.addresses[bucket].url
+        base = self._account.urls[bucket]
         query = urlencode({name: each for name, each in given.items() if name not in _HEADERS}, quote_via=quote)
         path = f"{base.raw_path.rstrip('/')}/{quote(key)}" if key else base.raw_path
         url = URL(f"{base.origin()}{path}?{'&'.join(filter(None, (action, query)))}", encoded=True)
@@ -157,48 +136,39 @@ class StoreConnection:
         if body:  # every store takes this checksum, some demand it, and some refuse the newer ones
             headers["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         try:
-            signed = self._account.sign(bucket, method, url, headers, body)
-            async with self._session.request(
-                method, url, headers=signed, data=body or None, allow_redirects=False
-            ) as response:
-                return _read_answer(response, await response.read())
-        except (aiohttp.ClientError, OSError, ValueError, LookupError, ET.ParseError) as error:
+            signed = await self._account.sign(bucket, method, url, headers, body)
+            sent = self._session.request(method, url, headers=signed, data=body or None, allow_redirects=False)
+            async with sent as response:
+                answer = _read_answer(response, await response.read())
+        except Exception as error:  # noqa: BLE001 - credentials may come from any program or service
             raise StoreError(one_line(f"{operation}: {base.origin()}: {type(error).__name__}: {error}")) from None
-
-    async def _read_keys(self, operation: str) -> None:
-        async with self._reading_keys:
-            if time.monotonic() >= self._read_keys_at_s:
-                try:
-                    await self._in_thread(self._account.read_keys)
-                    self._keys_problem = ""
-                except Exception as error:  # noqa: BLE001 - a source may be a file, a program or a service
-                    self._keys_problem, self._account.is_stale = str(error) or repr(error), True
-                self._read_keys_at_s = time.monotonic() + CREDENTIALS_PAUSE_S
-        if self._keys_problem:
-            raise StoreError(one_line(f"{operation}: {self._keys_problem}"))
+        if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":  # its refusal does not say why
+            return answer
+        refused = refusal(operation, answer.fields, answer.status, answer.headers)
+        if refused.denied and not refused.of_target:
+            self._account.is_stale = True
+        raise refused
 
 
 def _read_answer(response: aiohttp.ClientResponse, body: bytes) -> Answer:
     """Raises `ET.ParseError` for a success whose body is no XML. Of a proxy's error page, only the status counts."""
-    status = response.status
-    if status >= HTTPStatus.MULTIPLE_CHOICES:
-        with suppress(ET.ParseError):
-            if _name(root := ET.fromstring(body)) == "Error":  # noqa: S314 - it loads no external entity
-                return Answer(status, response.headers, _fields(root))
+    status, has_failed, root = response.status, response.status >= HTTPStatus.MULTIPLE_CHOICES, ET.Element("")
+    with suppress(ET.ParseError) if has_failed or not body else nullcontext():
+        root = ET.fromstring(body)  # noqa: S314 - it loads no external entity
+    if _name(root) == "Error":  # a store may fail after it has sent the status of a success
+        return Answer(status if has_failed else HTTPStatus.INTERNAL_SERVER_ERROR, response.headers, _fields(root))
+    if has_failed:
         return Answer(status, response.headers, {"Code": str(status), "Message": response.reason or ""})
-    if not body:
-        return Answer(status, response.headers)
-    root = ET.fromstring(body)  # noqa: S314 - likewise
-    if _name(root) == "Error":  # a store that fails after it has sent the status
-        status = HTTPStatus.INTERNAL_SERVER_ERROR
-    answer = Answer(status, response.headers, _fields(root))
+    encoded = ("Key", "NextKeyMarker") if root.findtext("{*}EncodingType") == "url" else ()
+    answer = Answer(status, response.headers, _fields(root, encoded))
     for element in root:
-        answer.entries[_name(element)].append(_fields(element))
+        answer.entries[_name(element)].append(_fields(element, encoded))
     return answer
 
 
-def _fields(element: ET.Element) -> Fields:
-    return {_name(each): each.text or "" for each in element}
+def _fields(element: ET.Element, encoded: Sequence[str] = ()) -> Fields:
+    fields = {_name(each): each.text or "" for each in element}
+    return fields | {name: unquote_plus(fields[name]) for name in encoded if name in fields}
 
 
 def _name(element: ET.Element) -> str:

@@ -112,7 +112,7 @@ class S3Handler(BatchHandler):
     async def identify_stores(self) -> Mapping[str, str]:
         """A bucket has no id, so this only shows that the endpoint answers."""
         if time.monotonic() >= self._reach_at_s:
-            await self._connection.send("head_bucket", self._stores[0].name)  # a refusal is an answer, too
+            await self._connection.request("head_bucket", self._stores[0].name)  # a refusal is an answer, too
             self._reach_at_s = time.monotonic() + REACH_EVERY_S
         return {}
 

@@ -20,9 +20,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
-from typing import TypeVar
-from urllib.parse import unquote_plus
-from xml.etree import ElementTree as ET
+from typing import Any
+from xml.sax.saxutils import escape
 
 from garbagetruck.cluster.handlers.s3.connection import Answer, Fields, StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import NO_VERSION_IDS, GoneError, StoreError, UnfencedError, refusal
@@ -44,10 +43,11 @@ _MINIO_HOST_ID = re.compile(r"[0-9a-f]{64}")
 """Tells MinIO behind a proxy that replaces the header `Server`."""
 _GENERATION = re.compile(r"[1-9][0-9]*")
 _NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
-_CONTINUATIONS = {
-    "list_objects_v2": {"continuation-token": "NextContinuationToken"},
-    "list_object_versions": {"key-marker": "NextKeyMarker", "version-id-marker": "NextVersionIdMarker"},
-    "list_multipart_uploads": {"key-marker": "NextKeyMarker", "upload-id-marker": "NextUploadIdMarker"},
+_MARKERS = {
+    "continuation-token": "NextContinuationToken",
+    "key-marker": "NextKeyMarker",
+    "upload-id-marker": "NextUploadIdMarker",
+    "version-id-marker": "NextVersionIdMarker",
 }
 """The arguments that ask for a list's next page, and the fields of a page that give them."""
 
@@ -73,9 +73,6 @@ class Upload:
 
     key: str
     upload_id: str
-
-
-ListedT = TypeVar("ListedT", ObjectVersion, Upload)
 
 
 class UnlistedError(StoreError):
@@ -109,22 +106,20 @@ class Store:
 
     # -- looking ------------------------------------------------------------------------------------------------
 
-    async def objects(self, bucket: str, prefix: str, limit: int, after: str = "") -> tuple[list[ObjectVersion], bool]:
+    async def objects(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
         """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
 
         def read(page: Answer) -> list[ObjectVersion]:
             return list(map(_generation if self._fence == "gcs" else _object, page.entries["Contents"]))
 
-        return await self._listed(
-            "list_objects_v2", read, limit, bucket, prefix, **{"start-after": after} if after else {}
-        )
+        return await self._listed("list_objects_v2", read, limit, bucket, prefix=prefix, **start)
 
     async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
         """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
         found, more = await self.objects(bucket, prefix, limit)
         if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
             return found, more
-        return await self._listed("list_object_versions", _current_objects, limit, bucket, prefix)
+        return await self._listed("list_object_versions", _current_objects, limit, bucket, prefix=prefix)
 
     async def _may_have_markers(self, bucket: str) -> bool:
         try:
@@ -134,17 +129,15 @@ class Store:
                 return False
             raise
 
-    async def versions(self, bucket: str, prefix: str, limit: int, after: str = "") -> tuple[list[ObjectVersion], bool]:
+    async def versions(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
         """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
-        return await self._listed(
-            "list_object_versions", _all_versions, limit, bucket, prefix, **{"key-marker": after} if after else {}
-        )
+        return await self._listed("list_object_versions", _all_versions, limit, bucket, prefix=prefix, **start)
 
     async def page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
         """A page of objects or versions in key order, from shortly before the key `first`, and whether more follow."""
-        listing = self.versions if self._fence == "version" else self.objects
+        listing, marker = (self.versions, "key-marker") if self._fence == "version" else (self.objects, "start-after")
         before = f"{first[:-1]}{chr(ord(first[-1]) - 1)}~" if "0" < first[-1] <= "z" else first[:-1]
-        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), before if before > prefix else "")
+        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), **{marker: before} if before > prefix else {})
         return sorted(found, key=lambda each: each.key), more
 
     def page_shows(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
@@ -214,8 +207,8 @@ class Store:
 
     async def _head(self, bucket: str, key: str) -> ObjectVersion | None:
         await self.wait_for_turn()
-        answer = await self._connection.send("head_object", bucket, key)  # a denial says nothing of the credentials
-        headers, is_there = answer.headers, answer.status < HTTPStatus.MULTIPLE_CHOICES
+        answer = await self._connection.request("head_object", bucket, key)
+        headers, is_there = answer.headers, answer.status == HTTPStatus.OK
         if not is_there and answer.status != HTTPStatus.NOT_FOUND:
             raise refusal("head_object", answer.fields, answer.status, headers)
         version_id = {
@@ -243,7 +236,7 @@ class Store:
     async def _look_up_by_list(self, bucket: str, key: str) -> ObjectVersion | None:
         """Where `HEAD` is denied or fails. MinIO answers a list of one entry by reading that key."""
         page = await self._connection.request("list_objects_v2", bucket, "", {"prefix": key, "max-keys": "1"})
-        found = next((each for each in _current_objects(_decoded(page)) if each.key == key), None)
+        found = next((each for each in _current_objects(page) if each.key == key), None)
         if found is not None and self._fence == "version":
             problem = f"{key!r} exists, but the store does not list its versions"
             raise StoreError(f"{problem}; allow s3:GetObject, or delete it yourself", of_target=True)
@@ -262,7 +255,7 @@ class Store:
         def read(page: Answer) -> list[Upload]:
             return [Upload(each["Key"], each["UploadId"]) for each in page.entries["Upload"]]
 
-        return await self._listed("list_multipart_uploads", read, limit, bucket, prefix)
+        return await self._listed("list_multipart_uploads", read, limit, bucket, prefix=prefix)
 
     async def uploads_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """As `uploads`, also where the store lists only those of one exact key or of the whole bucket, as MinIO."""
@@ -298,10 +291,9 @@ class Store:
 
     async def has_upload(self, bucket: str, upload: Upload) -> bool:
         """Whether this upload is unfinished."""
+        asked = {"uploadId": upload.upload_id, "max-parts": "1"}
         try:
-            answer = await self._connection.request(
-                "list_parts", bucket, upload.key, {"uploadId": upload.upload_id, "max-parts": "1"}
-            )
+            answer = await self._connection.request("list_parts", bucket, upload.key, asked)
         except GoneError:
             return False
         _check_named("list_parts", answer)
@@ -331,42 +323,34 @@ class Store:
         return answer.fields.get("Status", "")
 
     async def _listed(
-        self,
-        operation: str,
-        read: Callable[[Answer], list[ListedT]],
-        limit: int,
-        bucket: str,
-        prefix: str,
-        **start: str,
-    ) -> tuple[list[ListedT], bool]:
-        found: list[ListedT] = []
+        self, operation: str, read: Callable[[Answer], list[Any]], limit: int, bucket: str, **arguments: str
+    ) -> tuple[list[Any], bool]:
+        found: list[Any] = []
         page_size = "max-uploads" if operation == "list_multipart_uploads" else "max-keys"
-        arguments = {"prefix": prefix, page_size: str(min(limit + 1, PAGE_MAX))} | start
+        arguments[page_size] = str(min(limit + 1, PAGE_MAX))
         async with aclosing(self._pages(operation, bucket, arguments)) as pages:
             async for page in pages:
                 self._recognize(page.headers)
-                found += _below(prefix, operation, read(page))
-                if len(found) > limit or (len(found) == limit and _is_truncated(page)):
+                found += _below(arguments["prefix"], operation, read(page))
+                if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
         return found, False
 
     async def _pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
         """Each page of a list. Raises `StoreError` if it breaks off: the remaining objects would seem gone."""
         await self.wait_for_turn()
-        names = _CONTINUATIONS[operation]
         while True:
             page = await self._connection.request(operation, bucket, "", arguments)
             if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
                 raise UnfencedError(NO_VERSION_IDS)  # a list of objects or generations, which has no versions
             _check_named(operation, page)
-            yield page if operation == "list_multipart_uploads" else _decoded(page)
-            if not _is_truncated(page):
+            yield page
+            if page.fields.get("IsTruncated") != "true":
                 return
-            markers = {name: page.fields[field] for name, field in names.items() if page.fields.get(field)}
-            following = {name: each for name, each in arguments.items() if name not in names} | markers
-            if not markers or following == arguments:
+            markers = {name: page.fields[field] for name, field in _MARKERS.items() if page.fields.get(field)}
+            if markers.items() <= arguments.items():
                 raise StoreError(f"{operation}: the list is truncated and has no continuation marker")
-            arguments = following
+            arguments = {name: each for name, each in arguments.items() if name not in _MARKERS} | markers
 
     def _recognize(self, headers: Mapping[str, str]) -> None:
         self._clock_ahead_s = _seconds(headers.get("date", "")) - time.monotonic()
@@ -404,10 +388,7 @@ class Store:
 
     async def abort(self, bucket: str, upload: Upload) -> bool:
         """End exactly this upload, and free its parts. False when it has ended already."""
-        return (
-            await self.deletion("abort_multipart_upload", bucket, upload.key, {"uploadId": upload.upload_id})
-            is not None
-        )
+        return bool(await self.deletion("abort_multipart_upload", bucket, upload.key, {"uploadId": upload.upload_id}))
 
     async def deletion(self, operation: str, bucket: str, key: str, condition: Fields) -> Answer | None:
         """Send a request that removes one thing. Return the store's answer, or None when nothing was there."""
@@ -415,10 +396,8 @@ class Store:
             answer = await self._connection.request(operation, bucket, key, condition)
         except GoneError:
             return None
-        if (
-            status := answer.status
-        ) != HTTPStatus.NO_CONTENT:  # a proxy that blocks deletions may answer 200 with a web page
-            raise StoreError(f"{operation}: {status} is not the expected status, so the object may still exist")
+        if answer.status != HTTPStatus.NO_CONTENT:  # a proxy that blocks deletions may answer 200 with a web page
+            raise StoreError(f"{operation}: {answer.status} is not the expected status, so the object may still exist")
         return answer
 
     async def delete_batch(self, bucket: str, batch: Sequence[ObjectVersion]) -> dict[ObjectVersion, bool | StoreError]:
@@ -435,12 +414,9 @@ class Store:
 
     async def batch_deletion(self, bucket: str, objects: Sequence[Fields]) -> Answer:
         """Send one request that removes these objects, each of which has a key and may have a condition."""
-        document = ET.Element("Delete", xmlns=_NAMESPACE)
-        for fields in objects:
-            element = ET.SubElement(document, "Object")
-            for name, text in fields.items():
-                ET.SubElement(element, name).text = text
-        return await self._connection.request("delete_objects", bucket, body=ET.tostring(document, "utf-8"))
+        named = ("".join(f"<{name}>{escape(text)}</{name}>" for name, text in each.items()) for each in objects)
+        document = f'<Delete xmlns="{_NAMESPACE}">{"".join(f"<Object>{each}</Object>" for each in named)}</Delete>'
+        return await self._connection.request("delete_objects", bucket, body=document.encode())
 
     def _batch_condition(self, found: ObjectVersion) -> dict[str, str]:
         if self._fence == "version":
@@ -474,26 +450,14 @@ def _outcomes(
 def _check_named(operation: str, answer: Answer) -> None:
     """Raise `StoreError` unless the answer names its bucket, as every real list does.
 
-    Three other things have no entries either: an empty body, a web page, and the list of all buckets, which a
-    store sends if it does not support bucket names in the host. None of them proves that nothing is there.
+    Three other things have no entries either: an empty body, a web page, and the list of all buckets, which a store
+    sends if it does not support bucket names in the host. None of them proves that nothing is there.
     """
     if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
         raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")
 
 
-def _decoded(page: Answer) -> Answer:
-    """Decode a page's keys in place. They are requested in URL encoding, because XML cannot hold every character."""
-    if page.fields.get("EncodingType") == "url":
-        for fields in (page.fields, *page.entries["Contents"], *page.entries["Version"], *page.entries["DeleteMarker"]):
-            fields.update({name: unquote_plus(fields[name]) for name in ("Key", "NextKeyMarker") if name in fields})
-    return page
-
-
-def _is_truncated(page: Answer) -> bool:
-    return page.fields.get("IsTruncated") == "true"
-
-
-def _below(prefix: str, operation: str, found: list[ListedT]) -> list[ListedT]:
+def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
     """Return `found` if every key has the prefix. Raises `StoreError`: a store or a cache may ignore the prefix."""
     for each in found:
         if not each.key.startswith(prefix):

@@ -45,13 +45,13 @@ def note_single_deletions(monkeypatch) -> list[str]:
 
 def count_requests(handler):
     """The handler's requests from now on, by their operations."""
-    sent, send = Counter(), handler._connection.send
+    sent, send = Counter(), handler._connection.request
 
     async def counting(operation, *arguments, **named):
         sent.update([operation.title().replace("_", "")])
         return await send(operation, *arguments, **named)
 
-    handler._connection.send = counting
+    handler._connection.request = counting
     return sent
 
 

@@ -16,7 +16,7 @@ from botocore.session import get_session
 from yarl import URL
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError
-from garbagetruck.cluster.handlers.s3 import connection
+from garbagetruck.cluster.handlers.s3 import aws
 from garbagetruck.cluster.handlers.s3.aws import Account
 from garbagetruck.cluster.handlers.s3.options import read_s3_options
 from tests.integration.cleanup.crooked_store import crooked_store
@@ -87,7 +87,8 @@ def test_address_is_that_of_botocores_client(monkeypatch, options, variables, pa
     )
     with closing(client):
         theirs = {each: botocores_request(client, each) for each in BUCKETS}
-    assert {name: (each.url, each.region, each.service) for name, each in Account(read).addresses.items()} == theirs
+    account = Account(read)
+    assert {each: (account.urls[each], *account.scopes[each]) for each in BUCKETS} == theirs
 
 
 async def test_endpoint_may_be_an_ipv6_address():
@@ -202,7 +203,7 @@ async def test_given_session_token_is_signed():
 
 
 async def test_expiring_credentials_are_renewed(tmp_path, monkeypatch):
-    monkeypatch.setattr(connection, "CREDENTIALS_PAUSE_S", 0.0)
+    monkeypatch.setattr(aws, "CREDENTIALS_PAUSE_S", 0.0)
     use_process(tmp_path, f"cat '{tmp_path}/keys.json'")
     store, signers = watched_store("tmp/42")
     async with store.served() as bucket, bucket.handler("none", **AMBIENT) as cleaner:
@@ -224,7 +225,7 @@ async def test_failing_source_fails_only_the_request(tmp_path, command):
 
 def test_hanging_source_takes_one_thread_and_holds_nobody(monkeypatch):
     began, may_end = threading.Semaphore(0), threading.Event()
-    monkeypatch.setattr(Account, "read_keys", lambda _: (began.release(), may_end.wait()))
+    monkeypatch.setattr(Account, "_read_keys", lambda _: (began.release(), may_end.wait()))
 
     async def give_up_twice():
         async with Amazon().served() as bucket, bucket.handler("none", **AMBIENT) as cleaner:
