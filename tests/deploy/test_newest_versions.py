@@ -107,11 +107,9 @@ def installed(request, python, tmp_path_factory):
     shutil.rmtree(folder)
 
 
-@pytest.fixture(scope="module")
-def kube(tmp_path_factory):
-    with ControlPlane(
-        tmp_path_factory.mktemp("kubernetes") / "plane", controllers=("serviceaccount", "garbagecollector")
-    ) as plane:
+@pytest.fixture
+def kube(tmp_path):
+    with ControlPlane(tmp_path / "kubernetes", controllers=("serviceaccount", "garbagecollector")) as plane:
         yield plane
 
 
@@ -138,7 +136,8 @@ async def stores(tmp_path, monkeypatch, kube):
             "kube": {"kind": "kubernetes", "kubeconfig": str(kube.kubeconfig), "context": "tests", "label": "a=b"}
             | {"cluster": "tests", "verify_cluster": False, "kinds": ["configmaps"], "namespaces": ["default"]},
             "index": {"kind": "http", "base_url": made.index.url, "allow_addresses": LOOPBACK},
-            "thumbnails": {"kind": "grpc", "address": made.thumbnails.address, "allow_addresses": LOOPBACK},
+            "thumbnails": {"kind": "grpc", "address": made.thumbnails.address, "allow_addresses": LOOPBACK}
+            | {"insecure_plaintext": True},
         }
         (tmp_path / "handlers.toml").write_text(tomlkit.dumps({"handlers": handlers}))
         yield made
