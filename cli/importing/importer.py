@@ -15,11 +15,11 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from os.path import commonprefix
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.cleanups import cleanups_in
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, together
@@ -147,7 +147,7 @@ class Importer:
             if DOT_FOLDER.search(each.resource):
                 dotted, example = dotted + 1, example or each.resource
             if self._prefix is None or not each.resource.startswith(self._prefix):
-                self._prefix = commonprefix([self._prefix or each.resource, each.resource])  # noqa: RUF071  # no paths
+                self._prefix = common_prefix([self._prefix or each.resource, each.resource])
         if last < self.from_line != 1:
             problem = f"is {self.from_line}, and the last non-empty line is {last}; nothing was sent"
             raise UsageError(problem, flag="--from-line")

@@ -108,8 +108,11 @@ def open_bucket(address: str, *, endpoint_url: str = "") -> Iterator[Bucket]:
         raise UsageError(f"{address!a} is no bucket; write it as in s3://media/uploads/", flag="--bucket")
     if find_spec("botocore") is None:
         fail("--bucket: needs botocore, which is not installed; run pip install '.[s3]' in a checkout", Exit.USAGE)
-    from botocore.config import Config
-    from botocore.session import get_session
+    try:
+        from botocore.config import Config
+        from botocore.session import get_session
+    except Exception as error:  # noqa: BLE001 - a library's import
+        fail(f"--bucket: botocore cannot be imported: {error}; run pip install --force-reinstall '.[s3]' in a checkout")
 
     with _ending_on_failure(address):
         session = get_session()

@@ -3,9 +3,9 @@
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import asdict
-from os.path import commonprefix
 
 from garbagetruck.base.printing import format_bytes
+from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.flags import Output
 from garbagetruck.cli.output.render import Column, Fields, print_one, print_rows, say
 from garbagetruck.cli.scan.inventory import Inventory, Tally, Thing, ThingClass
@@ -46,7 +46,7 @@ def fields_of(inventory: Inventory) -> dict[str, object]:
 def _by_prefix(things: Collection[Thing]) -> list[Fields]:
     """Groups by the first folder in which names differ."""
     ends = [extreme((each.name for each in things), default="") for extreme in (min, max)]
-    shared = commonprefix(ends).rfind("/") + 1  # noqa: RUF071  # these are not paths
+    shared = common_prefix(ends).rfind("/") + 1
     groups: dict[str, dict[ThingClass, Tally]] = {}
     for thing in things:
         prefix = thing.name[: thing.name.find("/", shared) + 1 or shared]

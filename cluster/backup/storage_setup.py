@@ -47,10 +47,10 @@ def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *
     if section.kind == "postgres":
         try:
             from garbagetruck.storage.postgres.storage import PostgresStorage
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             if find_spec("asyncpg") is None:
                 raise StorageNotInstalled(_NO_DRIVER) from error
-            return cast("Storage", _BrokenDriver(import_problem(error)))
+            return cast("Storage", _BrokenDriver(f"{import_problem(error)}, and restart the node"))
         settings = postgres_settings(section, application_name=f"garbagetruck {who}"[:63])
         return PostgresStorage(settings, cluster_id)
     assert section.folder is not None, "a directory that is used has a folder"
@@ -62,7 +62,7 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
     if section.kind == "postgres":
         try:
             from garbagetruck.storage.postgres.storage import check
-        except Exception as error:  # noqa: BLE001 - a library's import
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - a library's import
             yield Problem("storage", import_problem(error) if find_spec("asyncpg") else _NO_DRIVER)
             return
         try:

@@ -45,11 +45,11 @@ def importing_libraries() -> Iterator[None]:
     """For a handler's start. If a library fails only then, the node serves, and the handler still derives targets."""
     try:
         yield
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise AttemptError(import_problem(error)) from error
 
 
-def import_problem(error: Exception) -> str:
+def import_problem(error: BaseException) -> str:
     remedy = "install the tested versions with `pip install --requirement requirements.txt .` in a checkout"
     return f"a library cannot be imported: {type(error).__name__}: {error}; {remedy}"
 

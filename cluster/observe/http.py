@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from aiohttp import web
-from prometheus_client.exposition import choose_encoder
+from prometheus_client import make_wsgi_app
 from prometheus_client.registry import Collector
 
 from garbagetruck.cluster.machine.machine import Machine
@@ -67,9 +67,13 @@ class HttpServer:
             await listener.stop()
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         exposition = GoCodes(self._exposition) if request.query.get("grpc_code") == "go" else self._exposition
-        return web.Response(body=encode(exposition), headers={"Content-Type": content_type})
+        asked = {"REQUEST_METHOD": "GET", "PATH_INFO": "/metrics", "HTTP_ACCEPT": request.headers.get("Accept", "")}
+        headers: dict[str, str] = {}
+        body = make_wsgi_app(exposition)(
+            asked, lambda _status, answered: headers.update(answered)
+        )  # it picks the format
+        return web.Response(body=b"".join(body), headers=headers)
 
     async def _livez(self, _: web.Request) -> web.Response:
         await asyncio.sleep(0)  # liveness means that the loop turns

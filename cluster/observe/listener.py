@@ -98,7 +98,7 @@ class _Connection(asyncio.Protocol):
 @web.middleware
 async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
     if request.transport is not None and isinstance(connection := request.transport.get_protocol(), _Connection):
-        connection.has_asked = True
+        connection.has_asked = request.content.is_eof()  # one whose body is unfinished still counts as silent
     return await handler(request)
 
 

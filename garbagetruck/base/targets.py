@@ -1,6 +1,7 @@
 """The limits of a target, and how a search matches targets, in the record of deletions and in the history alike."""
 
 import unicodedata
+from collections.abc import Sequence
 from urllib.parse import unquote
 
 TARGET_BYTES_MAX = 4_096
@@ -16,3 +17,9 @@ def searchable(target: str) -> str:
 def touches(target: str, wanted: str) -> bool:
     """A search for a file also finds the cleanup of a folder above it. Both texts are `searchable`."""
     return wanted in target or wanted.startswith((f"{target}/", f"{target.partition(':')[2]}/"))
+
+
+def common_prefix(texts: Sequence[str]) -> str:
+    """What all of them begin with, character by character."""
+    first, last = min(texts, default=""), max(texts, default="")
+    return next((first[:at] for at, character in enumerate(first) if character != last[at]), first)

@@ -12,7 +12,7 @@ from tests.support.one_node import prepared
 from tests.support.waiting import until
 
 BROKEN = {
-    "asyncpg": "raise ImportError('undefined symbol in asyncpg')",
+    "asyncpg": "raise SystemExit('asyncpg does not support this system')",
     "botocore": "raise AttributeError('botocore has moved')",
     "lightkube": "",  # it has none of its names
 }

@@ -1,6 +1,7 @@
 """What the `s3` handler takes from botocore, which sends nothing to the store: addresses, credentials, signatures."""
 
 import asyncio
+import math
 import ssl
 import time
 from collections.abc import Mapping
@@ -11,18 +12,22 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.credentials import Credentials
-from botocore.exceptions import NoCredentialsError
+from botocore.exceptions import CredentialRetrievalError
 from botocore.httpsession import get_cert_path
 from botocore.session import get_session
 from yarl import URL
 
+from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.reading import pem_path
 from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.s3 import google
+from garbagetruck.cluster.handlers.s3.errors import StoreError, one_line
 from garbagetruck.cluster.handlers.s3.options import S3Options
 
 CREDENTIALS_PAUSE_S = 1.0
 """The least time between two readings of the machine's credentials."""
+CREDENTIALS_WAIT_S = 10.0
+"""A reading that takes longer is left to itself, and another begins. This doubles, so that few threads hang."""
 
 
 class Account:
@@ -32,10 +37,10 @@ class Account:
         self._options, given = options, options.credentials
         self._given = given and Credentials(given.access_key_id, given.secret_access_key, given.session_token)
         self._source: Any = None
-        self._reading: asyncio.Future[Any] | None = None
-        self._read_at_s = 0.0
-        self.is_stale = True
-        """Whether to search for the machine's credentials again. botocore by itself only renews what it has found."""
+        self._keys: Any = None
+        self._problem, self._read_at_s, self._patience = "", 0.0, Backoff(CREDENTIALS_WAIT_S, math.inf)
+        self.is_stale = False
+        """Whether the store has refused the keys. botocore renews them, but would never search for others."""
         presigned = _presign(options)
         self.urls = {bucket: url.with_query(None) for bucket, url in presigned.items()}
         self.scopes = {bucket: url.query["X-Amz-Credential"].split("/")[2:4] for bucket, url in presigned.items()}
@@ -47,7 +52,7 @@ class Account:
             self.tls.load_default_certs()
 
     async def sign(self, bucket: str, method: str, url: URL, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
-        """Add the signature to `headers`, which include `Host`. Raises what the source of the credentials raises."""
+        """Add the signature to `headers`, which include `Host`. Raises `StoreError` without credentials."""
         keys: Any = self._given or await self._machines_keys()
         if self._options.fence == "gcs":
             return google.sign(keys.access_key, keys.secret_key, method, url, headers, body)
@@ -56,24 +61,30 @@ class Account:
         return dict(request.headers.items())
 
     async def _machines_keys(self) -> Any:
-        """All requests share one reading, so one that hangs takes one thread."""
-        if self._reading is None or (self._reading.done() and time.monotonic() >= self._read_at_s):
+        """All requests share one reading. They wait for it only if the last keys are missing or were refused."""
+        if time.monotonic() >= self._read_at_s:
+            self._read_at_s = time.monotonic() + self._patience.next_s()
             self._reading = run_in_daemon_thread(self._read_keys)
-        return await asyncio.shield(self._reading)
+        if self._keys is None or self.is_stale:
+            await asyncio.shield(self._reading)
+        if self._keys is None:
+            raise StoreError(one_line(f"the machine's credentials cannot be read: {self._problem}"))
+        return self._keys
 
-    def _read_keys(self) -> Any:
+    def _read_keys(self) -> None:
+        source, self._source = self._source, None  # if it hangs or fails, the next reading searches anew
         try:
-            if self.is_stale:
+            if source is None or self.is_stale:
                 session = get_session()  # a session reads its files once
                 session.set_config_variable("region", self._options.region)
-                self._source = session.get_credentials() or self._source
-            self.is_stale = True  # unless the source answers
-            if self._source is None:
-                raise NoCredentialsError
-            keys, self.is_stale = self._source.get_frozen_credentials(), False
-            return keys
-        finally:
-            self._read_at_s = time.monotonic() + CREDENTIALS_PAUSE_S
+                source = session.get_credentials() or source
+            self._keys, self._source = source and source.get_frozen_credentials(), source
+            self._problem = "none were found"
+        except Exception as error:  # noqa: BLE001 - a source may be any program or service
+            is_quoted = isinstance(error, CredentialRetrievalError)  # with the source's output, which may hold a secret
+            self._keys, self._problem = None, "their source failed; try it by hand" if is_quoted else str(error)
+        self._patience.reset()
+        self.is_stale, self._read_at_s = False, time.monotonic() + CREDENTIALS_PAUSE_S
 
 
 def _presign(options: S3Options) -> dict[str, URL]:

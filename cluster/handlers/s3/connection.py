@@ -140,8 +140,9 @@ class StoreConnection:
             sent = self._session.request(method, url, headers=signed, data=body or None, allow_redirects=False)
             async with sent as response:
                 answer = _read_answer(response, await response.read())
-        except Exception as error:  # noqa: BLE001 - credentials may come from any program or service
-            raise StoreError(one_line(f"{operation}: {base.origin()}: {type(error).__name__}: {error}")) from None
+        except (aiohttp.ClientError, OSError, ET.ParseError, ValueError, LookupError) as error:
+            said = "no HTTP" if isinstance(error, aiohttp.ClientResponseError) else error  # its text may echo a token
+            raise StoreError(one_line(f"{operation}: {base.origin()}: {type(error).__name__}: {said}")) from None
         if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":  # its refusal does not say why
             return answer
         refused = refusal(operation, answer.fields, answer.status, answer.headers)
@@ -151,9 +152,9 @@ class StoreConnection:
 
 
 def _read_answer(response: aiohttp.ClientResponse, body: bytes) -> Answer:
-    """Raises `ET.ParseError` for a success whose body is no XML. Of a proxy's error page, only the status counts."""
+    """Raises for a success whose body is no XML. Of a proxy's error page, only the status counts."""
     status, has_failed, root = response.status, response.status >= HTTPStatus.MULTIPLE_CHOICES, ET.Element("")
-    with suppress(ET.ParseError) if has_failed or not body else nullcontext():
+    with suppress(ET.ParseError, ValueError, LookupError) if has_failed or not body else nullcontext():
         root = ET.fromstring(body)  # noqa: S314 - it loads no external entity
     if _name(root) == "Error":  # a store may fail after it has sent the status of a success
         return Answer(status if has_failed else HTTPStatus.INTERNAL_SERVER_ERROR, response.headers, _fields(root))

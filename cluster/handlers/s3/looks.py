@@ -20,9 +20,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
-from os.path import commonprefix
 from typing import Any
 
+from garbagetruck.base.targets import common_prefix
 from garbagetruck.cluster.handlers.interface import ABSENT, InvalidParametersError
 from garbagetruck.cluster.handlers.s3.batches import PAUSE_S
 from garbagetruck.cluster.handlers.s3.errors import StoreError
@@ -112,7 +112,7 @@ class Looks:
         lists = []
         for (bucket, _), places in groups.items():
             places.sort(key=lambda each: each.key)
-            prefix = commonprefix([each.key for each in places])  # noqa: RUF071 - keys are no paths
+            prefix = common_prefix([each.key for each in places])
             lists.append(self._try(shared, self._read_pages, bucket, prefix, places, shared))
             is_exact = is_first and not self._store.lists_uploads_by_prefix(bucket)  # or an upload could be forgotten
             searched = [each for each in places if each.is_prefix or not is_exact]

@@ -1,6 +1,7 @@
 """`scan` lists a bucket whole, or fails: on SeaweedFS, MinIO, and a server that answers as no store should."""
 
 import asyncio
+import sys
 import time
 
 import pytest
@@ -58,6 +59,12 @@ async def failure(capsys, address, url):
     with pytest.raises(typer.Exit) as ended:
         await asyncio.to_thread(rows, address, url)
     return ended.value.exit_code, " ".join(capsys.readouterr().err.split())
+
+
+async def test_broken_botocore_is_named(capsys, monkeypatch):
+    monkeypatch.setitem(sys.modules, "botocore.config", None)
+    code, said = await failure(capsys, "s3://bucket/tmp/", "")
+    assert (code, "botocore cannot be imported" in said) == (1, True)
 
 
 async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):

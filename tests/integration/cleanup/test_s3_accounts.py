@@ -6,7 +6,7 @@ import json
 import re
 import socket
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -24,6 +24,7 @@ from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, attempt, bucket_of
 from tests.integration.cleanup.vendor_stores import Amazon
 from tests.support.aws import use_test_account
+from tests.support.waiting import eventually
 
 AMBIENT = {"credentials": None, "ambient_credentials": True}
 ROLE = "arn:aws:iam::123456789012:role/cleaner"
@@ -207,13 +208,18 @@ async def test_expiring_credentials_are_renewed(tmp_path, monkeypatch):
     use_process(tmp_path, f"cat '{tmp_path}/keys.json'")
     store, signers = watched_store("tmp/42")
     async with store.served() as bucket, bucket.handler("none", **AMBIENT) as cleaner:
-        for key, hours, expected in ("FIRST", 0.1, "FIRST"), ("SECOND", 1, "SECOND"), ("THIRD", 1, "SECOND"):
-            (tmp_path / "keys.json").write_text(json.dumps({"Version": 1} | issued(key, hours)))
-            await cleaner.observe(HERE)
-            assert signers[-1] == (expected, "token")
+        for key in ("FIRST", "SECOND"):
+            (tmp_path / "new.json").write_text(json.dumps({"Version": 1} | issued(key, hours=0.1)))
+            (tmp_path / "new.json").replace(tmp_path / "keys.json")
+
+            async def signs(key=key):
+                await cleaner.observe(HERE)
+                return signers[-1] == (key, "token")
+
+            await eventually(signs)
 
 
-@pytest.mark.parametrize("command", ["false", "echo no json", "/nowhere/login"])
+@pytest.mark.parametrize("command", ["sh -c 'echo hush >&2; false'", "echo hush", "/nowhere/login"])
 async def test_failing_source_fails_only_the_request(tmp_path, command):
     use_process(tmp_path, command)
     store = Amazon("tmp/42")
@@ -221,6 +227,44 @@ async def test_failing_source_fails_only_the_request(tmp_path, command):
         with pytest.raises(ObservationError) as caught:
             await cleaner.observe(HERE)
     assert (caught.value.retryable, caught.value.of_target, store.asked) == (True, False, [])
+    assert "hush" not in str(caught.value)
+
+
+@pytest.fixture
+def login(tmp_path):
+    """A `credential_process` whose keys soon need renewal. It notes each run, and hangs in those that `hangs` lists."""
+    (tmp_path / "keys.json").write_text(json.dumps({"Version": 1} | issued(hours=0.23)))
+    (tmp_path / "login").write_text(
+        f"cd '{tmp_path}'; echo >> runs; run=$(wc -l < runs)\nwhile grep -qw $run hangs; do sleep 0.1; done\ncat keys.json"
+    )
+    use_process(tmp_path, f"sh '{tmp_path}/login'")
+    yield tmp_path / "hangs"
+    (tmp_path / "hangs").write_text("")
+
+
+async def test_source_that_hangs_once_is_run_again(login, monkeypatch):
+    monkeypatch.setattr(aws, "CREDENTIALS_WAIT_S", 0.1)
+    login.write_text("1")
+    async with Amazon("tmp/42").served() as bucket, bucket.handler("none", **AMBIENT) as cleaner:
+        first = asyncio.create_task(cleaner.observe(HERE))
+        await eventually(login.with_name("runs").exists)
+
+        async def is_served():
+            with suppress(TimeoutError):
+                return await asyncio.wait_for(cleaner.observe(HERE), 2)
+
+        await eventually(is_served)
+        assert not first.done()
+        first.cancel()
+
+
+async def test_last_keys_serve_while_their_renewal_hangs(login, monkeypatch):
+    monkeypatch.setattr(aws, "CREDENTIALS_PAUSE_S", 0.0)
+    login.write_text("3")  # botocore runs it twice for the first keys
+    async with Amazon("tmp/42").served() as bucket, bucket.handler("none", **AMBIENT) as cleaner:
+        await cleaner.observe(HERE)
+        await eventually(lambda: login.with_name("runs").read_text().count("\n") == 3)
+        assert await attempt(cleaner) == CleanupResult.done()
 
 
 def test_hanging_source_takes_one_thread_and_holds_nobody(monkeypatch):

@@ -70,6 +70,24 @@ async def test_i1_upload_without_an_id_is_not_aborted():
     assert set(store.asked) <= {"GET /bucket", "HEAD /bucket/tmp/42"}
 
 
+@pytest.mark.parametrize("encoding", ["shift_jis", "unknown"])
+async def test_proxys_page_in_any_encoding_puts_off(encoding):
+    store, page = Amazon("tmp/42"), f'<?xml version="1.0" encoding="{encoding}"?><html/>'
+    store.intercept = lambda request: web.Response(status=429, text=page) if request.method == "DELETE" else None
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        assert (await attempt(handler)).put_off
+
+
+async def test_answer_that_is_no_http_is_not_quoted():
+    async def echo(request):
+        request.transport.write(b"HTTP/1.1 200 OK\r\nhush hush\r\n\r\n")
+        return web.Response()
+
+    async with crooked_store(echo) as (url, _), Bucket(None, url, "bucket").handler("none") as handler:
+        said = (await attempt(handler)).error
+    assert ("no HTTP" in said, "hush" in said) == (True, False)
+
+
 async def test_i13_error_after_status_200_is_failure():
     store = Batching("tmp/job/1", "tmp/job/2")
     store.intercept = lambda request: error(200, "InternalError") if request.method != "GET" else None

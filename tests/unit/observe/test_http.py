@@ -7,9 +7,11 @@ import shutil
 import ssl
 from contextlib import ExitStack, suppress
 from itertools import islice
+from types import SimpleNamespace
 
 import pytest
 import uvloop
+from aiohttp import web
 
 from garbagetruck.cluster.access.issuing import ensure_local
 from garbagetruck.cluster.observe import listener
@@ -93,7 +95,7 @@ async def is_cut(reader):
 def test_unfinished_requests_do_not_block_probe(tls, monkeypatch, sent):
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 4)
     monkeypatch.setattr(listener, "CONNECTION_S_MAX", 3_600)
-    monkeypatch.setattr(listener, "ROOM_WAIT_S", 0.01)
+    monkeypatch.setattr(listener, "ROOM_WAIT_S", 3_600)
 
     async def flood():
         async with served(tls=tls if sent.startswith(b"\x16") else None) as site:
@@ -104,6 +106,27 @@ def test_unfinished_requests_do_not_block_probe(tls, monkeypatch, sent):
                     assert await each
 
     uvloop.run(flood())  # the loop that nodes run
+
+
+async def test_oldest_busy_connection_gives_way(monkeypatch):
+    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(listener, "ROOM_WAIT_S", 0.01)
+    asked, app = asyncio.Semaphore(0), web.Application()
+
+    async def hang(_request):
+        asked.release()
+        await asyncio.Event().wait()
+
+    app.router.add_get("/", hang)
+    port = listener.Listener(app, None)
+    site = SimpleNamespace(port=await port.start("127.0.0.1", 0))
+    with ExitStack() as stack:
+        connections = []
+        for _ in range(3):
+            connections.append(await connect(site, stack, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"))
+            await asked.acquire()
+        assert await is_cut(connections[0])
+    await port.stop()
 
 
 async def test_connection_is_closed_after_time_limit(site, monkeypatch):
