@@ -77,10 +77,16 @@ def _delayed_sigterm() -> Iterator[None]:
 
     def interrupt(*_: object) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if os.getpid() != pid:  # a forked child has inherited this handler
+        if os.getpid() != pid:  # a child that no fork hook has reached
             signal.raise_signal(signal.SIGTERM)
         raise _Terminated
 
+    def restore() -> None:
+        if signal.getsignal(signal.SIGTERM) is interrupt:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    if hasattr(os, "register_at_fork"):  # in a child, our handler would not run until a blocking call has returned
+        os.register_at_fork(after_in_child=restore)
     signal.signal(signal.SIGTERM, interrupt)
     try:
         yield
@@ -88,5 +94,4 @@ def _delayed_sigterm() -> Iterator[None]:
         signal.raise_signal(signal.SIGTERM)
         raise SystemExit(128 + signal.SIGTERM) from None  # the first process of a container ignores the signal
     finally:
-        if signal.getsignal(signal.SIGTERM) is interrupt:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        restore()

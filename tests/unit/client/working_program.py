@@ -2,6 +2,7 @@
 
 import asyncio
 import multiprocessing
+import os
 import signal
 import sys
 import threading
@@ -15,17 +16,16 @@ def delete(task):
 
 
 def child(started):
-    started.set()
+    started.put(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)  # a Python handler would wait for a native call
     threading.Event().wait()
 
 
 def delete_with_a_child(task):
     forking = multiprocessing.get_context("fork")
-    started = forking.Event()
+    started = forking.SimpleQueue()
     process = forking.Process(target=child, args=[started])
     process.start()
-    started.wait()
-    process.terminate()
+    os.kill(process.pid, signal.SIGTERM if started.get() else signal.SIGKILL)
     process.join()
     assert process.exitcode == -signal.SIGTERM
     delete(task)
