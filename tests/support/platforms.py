@@ -40,6 +40,8 @@ for table in {tables!r}:
     for module, names in table.items():
         for name in names.split():
             vars(importlib.import_module(module)).pop(name, None)
+if hasattr(os, "process_cpu_count"):  # it was defined for a system with `sched_getaffinity`
+    os.process_cpu_count = os.cpu_count
 
 def audit(event, arguments):
     if event in ("open", "os.scandir", "os.listdir") and str(arguments[0]).startswith("/proc"):
@@ -53,6 +55,7 @@ if {is_windows}:
     sys.modules.update(dict.fromkeys({modules!r}.split()))
     del asyncio.SelectorEventLoop.add_signal_handler
     os.supports_dir_fd.clear()
+    importlib.reload(shutil)  # it chooses its `rmtree` by that
 
     def only_for_pytest(name):  # it goes by `sys.platform`
         if name == "getuid" and sys._getframe(1).f_globals["__name__"].startswith("_pytest"):

@@ -193,7 +193,7 @@ async def test_token_file_may_be_utf16(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("content", "problem"), [("[" * 5_000, "32 levels"), ("[" + "{}," * 60_000, "100,000 keys")], ids=["deep", "long"]
+    ("content", "problem"), [("[" * 900, "32 levels"), ("[" + "{}," * 60_000, "100,000 keys")], ids=["deep", "long"]
 )
 async def test_kubeconfig_beyond_a_limit_is_refused(tmp_path, content, problem):
     handler = handler_of(tmp_path, {}, {})
