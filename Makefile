@@ -64,7 +64,7 @@ test: ## every check, and every test but the long ones; what CI calls
 	$(PYTEST_ALL)
 
 # The slowest tests that it ran are listed at the end. `make pytest PYTEST=--record-durations` renews the record.
-quick: ## the static checks, and the tests that tests/durations.txt does not call slow
+quick: ## the static checks, and the tests that are quick by their recorded durations
 	+@$(STATIC_CHECKS)
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 

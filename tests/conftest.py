@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 import structlog
+import xdist
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
 from garbagetruck.base.forking import turn_fork_handlers_off
@@ -117,7 +118,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (_ORDER.index(parts[item.path][0]), "_shared_cluster" in item.fixturenames))
     slow = durations.recorded()
     for item in items:
-        if durations.function_of(item.nodeid) in slow:
+        if durations.is_slow(item.nodeid, slow):
             item.add_marker("slow")
         if "seed" in item.fixturenames or is_hypothesis_test(item.obj):
             item.add_marker("randomized")
@@ -125,12 +126,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(_group(parts[item.path])))
 
 
+def pytest_sessionfinish(session):
+    if session.config.getoption("record_durations") and not xdist.is_xdist_worker(session):
+        reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+        durations.record(each for reports in reporter.stats.values() for each in reports)
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
     """Name the programs that were missing, after all other summaries."""
     results = yield
-    if terminalreporter.config.getoption("record_durations"):
-        durations.record(each for reports in terminalreporter.stats.values() for each in reports)
     reasons = (report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
     if missing := Counter(reason.partition(LEFT_OUT)[2] for reason in reasons if LEFT_OUT in reason):
         terminalreporter.section("LEFT OUT, because programs are missing")
