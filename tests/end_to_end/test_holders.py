@@ -103,9 +103,10 @@ def test_i1_killed_exec_ends_all_descendants(shared, terminal):
 
 
 def test_similar_resource_name_is_refused_or_warned(shared, caplog):
-    run = Line(shared)
+    leader = asyncio.run(shared.leader())  # a follower looks for such a name in its own state, which may lag
+    run = Line(shared, only=leader)
     with (
-        garbagetruck.connect_sync(shared.endpoints, timeout=30.0) as truck,
+        garbagetruck.connect_sync(shared.nodes[leader].api, timeout=30.0) as truck,
         truck.session(holder="reads", ttl=60.0) as session,
     ):
         truck.acquire("read/a", holder="writes", ttl=60.0)
