@@ -51,7 +51,14 @@ Other threads cannot wake it once a forked child has closed its copy of that loo
 GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
 GRPC_STOP_POLL_S = 0.005
-GRPC_THREAD_NAMES = (b"event_engine", b"lifeguard", b"grpc_global_tim", b"grpc_shutdown")
+GRPC_THREAD_NAMES = (
+    b"event_engine",
+    b"lifeguard",
+    b"grpc_global_tim",
+    b"grpc_shutdown",
+    b"default-exec",
+    b"resolver-exec",
+)
 GRPC_POLLER = "_poll_wrapper"
 """Part of the name of the Python thread that serves `grpc.aio`."""
 
