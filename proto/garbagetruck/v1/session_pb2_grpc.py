@@ -34,6 +34,11 @@ class SessionServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_session__pb2.KeepSessionAliveRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_session__pb2.KeepSessionAliveResponse.FromString,
                 _registered_method=True)
+        self.AttachSession = channel.unary_stream(
+                '/garbagetruck.v1.SessionService/AttachSession',
+                request_serializer=garbagetruck_dot_v1_dot_session__pb2.AttachSessionRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_session__pb2.AttachSessionResponse.FromString,
+                _registered_method=True)
         self.CloseSession = channel.unary_unary(
                 '/garbagetruck.v1.SessionService/CloseSession',
                 request_serializer=garbagetruck_dot_v1_dot_session__pb2.CloseSessionRequest.SerializeToString,
@@ -86,6 +91,20 @@ class SessionServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AttachSession(self, request, context):
+        """Keeps a stream open as a second sign of life, for a client whose heartbeats can stall while it lives.
+
+        While the session has less than half of its TTL left, the node renews it, until an hour after it would have
+        expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
+        first response says that the stream counts. Later ones come every 5 to 20 seconds, so that proxies leave it open.
+        The stream ends with the session. Its own end ends nothing.
+
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CloseSession(self, request, context):
         """Closes a session and releases all its leases. Closing a closed session is no error.
 
@@ -130,6 +149,11 @@ def add_SessionServiceServicer_to_server(servicer, server):
                     servicer.KeepSessionAlive,
                     request_deserializer=garbagetruck_dot_v1_dot_session__pb2.KeepSessionAliveRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_session__pb2.KeepSessionAliveResponse.SerializeToString,
+            ),
+            'AttachSession': grpc.unary_stream_rpc_method_handler(
+                    servicer.AttachSession,
+                    request_deserializer=garbagetruck_dot_v1_dot_session__pb2.AttachSessionRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_session__pb2.AttachSessionResponse.SerializeToString,
             ),
             'CloseSession': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseSession,
@@ -232,6 +256,33 @@ class SessionService:
             '/garbagetruck.v1.SessionService/KeepSessionAlive',
             garbagetruck_dot_v1_dot_session__pb2.KeepSessionAliveRequest.SerializeToString,
             garbagetruck_dot_v1_dot_session__pb2.KeepSessionAliveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AttachSession(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/garbagetruck.v1.SessionService/AttachSession',
+            garbagetruck_dot_v1_dot_session__pb2.AttachSessionRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_session__pb2.AttachSessionResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -36,6 +36,16 @@ class SessionServiceStub:
 
     An error of a whole request ends the stream; open it again, here or on another node.
     """
+    AttachSession: _aio.UnaryStreamMultiCallable[_session_pb2.AttachSessionRequest, _session_pb2.AttachSessionResponse]
+    """Keeps a stream open as a second sign of life, for a client whose heartbeats can stall while it lives.
+
+    While the session has less than half of its TTL left, the node renews it, until an hour after it would have
+    expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
+    first response says that the stream counts. Later ones come every 5 to 20 seconds, so that proxies leave it open.
+    The stream ends with the session. Its own end ends nothing.
+
+    Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
+    """
     CloseSession: _aio.UnaryUnaryMultiCallable[_session_pb2.CloseSessionRequest, _session_pb2.CloseSessionResponse]
     """Closes a session and releases all its leases. Closing a closed session is no error.
 
@@ -91,6 +101,22 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         """Renews sessions for as long as the stream lasts: every request has one response, in order.
 
         An error of a whole request ends the stream; open it again, here or on another node.
+        """
+
+    @_abc_1.abstractmethod
+    def AttachSession(
+        self,
+        request: _session_pb2.AttachSessionRequest,
+        context: _aio.ServicerContext[_session_pb2.AttachSessionRequest, _abc.AsyncIterator[_session_pb2.AttachSessionResponse]],
+    ) -> _abc.AsyncIterator[_session_pb2.AttachSessionResponse]:
+        """Keeps a stream open as a second sign of life, for a client whose heartbeats can stall while it lives.
+
+        While the session has less than half of its TTL left, the node renews it, until an hour after it would have
+        expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
+        first response says that the stream counts. Later ones come every 5 to 20 seconds, so that proxies leave it open.
+        The stream ends with the session. Its own end ends nothing.
+
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
         """
 
     @_abc_1.abstractmethod
