@@ -91,6 +91,10 @@ class SkippingMachine(Machine):
     def waiting(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
         return {} if self.until_ms is None else super().waiting(handler, host)
 
+    @override
+    def stream_due_in_ms(self, session_id: str, clock_ms: int) -> None:
+        """Every stream ends at once, because only the test decides which sessions live."""
+
     def renew_sessions(self) -> None:
         if (until_ms := self.until_ms) is None:
             return

@@ -521,15 +521,20 @@ async def open_session(call: Call, request: session_pb2.OpenSessionRequest) -> s
 
 async def renew_session(call: Call, request: session_pb2.RenewSessionRequest) -> session_pb2.RenewSessionResponse:
     require("session_id", request.session_id)
-    operation = RenewSessions(call.entered_ms, call.namespace, (request.session_id,))
-    outcome = await _renew_once(call, operation, "session_ids")
-    for _, refused in outcome.refusals:
-        raise errors.of_refusal(refused)
+    remaining_ms = await renew_one_session(call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,)))
     view = await call.read(STALE)
     seen = view.machine.session(request.session_id, view.clock_ms)
     return session_pb2.RenewSessionResponse(
-        remaining_ms=outcome.remaining_ms[0], lease_count=seen.lease_count if seen is not None else None
+        remaining_ms=remaining_ms, lease_count=seen.lease_count if seen is not None else None
     )
+
+
+async def renew_one_session(call: Call, operation: RenewSessions) -> int:
+    """Return the time left, in milliseconds. A refusal is raised."""
+    outcome = await _renew_once(call, operation, "session_ids")
+    for _, refused in outcome.refusals:
+        raise errors.of_refusal(refused)
+    return outcome.remaining_ms[0]
 
 
 async def close_session(call: Call, request: session_pb2.CloseSessionRequest) -> session_pb2.CloseSessionResponse:

@@ -39,6 +39,7 @@ from garbagetruck.cluster.api import (
     lease,
     namespace,
     resource,
+    session_stream,
     targets,
     temporary,
     worker,
@@ -59,6 +60,7 @@ ASKS_FIRST = Right((), Scope.ANYWHERE, sustains=True)
 LISTS = Right((READ,), Scope.PART, sustains=True)
 LEASES = Right((LEASE,), Scope.PART, sustains=True)
 RENEWS = Right((LEASE,), Scope.PART, rated=False, renews=True)
+ATTACHES = Right((LEASE,), Scope.PART, rated=False, renews=True)
 RELEASES = Right((LEASE, OPERATE), Scope.PART, rated=False, routine=True)
 HOLDS = Right((LEASE, OPERATE), Scope.PART)
 OPERATES = Right((OPERATE,), Scope.PART)
@@ -81,6 +83,7 @@ METHODS: Mapping[str, Row] = {
     "SessionService.OpenSession": (lease.open_session, LEASES),
     "SessionService.RenewSession": (lease.renew_session, RENEWS),
     "SessionService.KeepSessionAlive": (lease.keep_session_alive, RENEWS),
+    "SessionService.AttachSession": (session_stream.attach_session, ATTACHES),
     "SessionService.CloseSession": (lease.close_session, RELEASES),
     "SessionService.GetSession": (lease.get_session, READS),
     "SessionService.ListSessions": (lease.list_sessions, READS),
@@ -353,7 +356,8 @@ class ApiServer:
         limits = self._node.limits
         if streams:
             renews = right.renews and call.rights.sight.can(LEASE)
-            running, most = self._renewal_streams if renews else self._streams, limits.streams_max
+            renewing = self._node.session_streams if right is ATTACHES else self._renewal_streams
+            running, most = renewing if renews else self._streams, limits.streams_max
         else:
             running, most = (self._renewals, RENEWALS_MAX) if right.renews else (self._calls, limits.calls_max)
             if len(running) >= most and right is LEASES and call.is_comeback(peek()):
@@ -371,10 +375,13 @@ class ApiServer:
         """Write the responses until they end, or until a drain.
 
         A drain never interrupts a write: gRPC sends no status while one is pending, so the client would wait for ever.
+        Nor does it interrupt the stream of a session: to end ten thousand of those would take seconds.
         """
+        is_spared = call in self._node.session_streams
         async with aclosing(responses):
             while not self._draining:
-                if (response := await self._until_drained(anext(responses, None))) is None:
+                waiting = anext(responses, None)
+                if (response := await (waiting if is_spared else self._until_drained(waiting))) is None:
                     return
                 await context.write(self._signed(call, response, context))
         raise Draining(DRAINED)

@@ -7,6 +7,7 @@ Invariants:
 - A brake counts holders, not leases, and only expiries. One crashed service with ten thousand leases does not engage
   it; a network cut does.
 - A holder counts once it is known to renew. Otherwise its leases are timers, and their expiry is no missed heartbeat.
+- Once a holder has lost a lease, those with an `overdue` session count as missing, too. They would have lost theirs.
 - A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
 - An open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
 """
@@ -101,6 +102,17 @@ def note_expiry(state: State, namespace_name: str, holder: str) -> None:
     recent = state.expired_holders.setdefault(namespace_name, {})
     recent.pop(holder, None)
     recent[holder] = state.clock_ms
+    _note_missing(state, namespace_name, holder)
+
+
+def note_silence(state: State, namespace_name: str, holder: str) -> None:
+    """Record that a holder's session just became overdue, and evaluate both brakes."""
+    _note_missing(state, namespace_name, holder)
+    judge(state, namespace_name)
+    judge_fleet(state, alarmed=True)
+
+
+def _note_missing(state: State, namespace_name: str, holder: str) -> None:
     missing = state.brake_missing.get(namespace_name)
     if missing is not None:
         _await(state, missing, holder)
@@ -137,21 +149,26 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     with_leases = sum(holders.get(name, 0) for name in recent)
     silent = _silent(state) if scope == FLEET else 0
     twice_max = sum(_lost_with_leases_max(state, name) for name in recent)
-    if not _too_many(settings, lost + silent, lost + max(0, with_leases - twice_max)):
+    overdue = {name: state.overdue.holders.get(name, ()) for name in recent}
+    if not _too_many(settings, lost + silent + sum(map(len, overdue.values())), lost + max(0, with_leases - twice_max)):
         return  # too few even for the smallest possible total, so skip the exact count
     known = lost + max(0, with_leases - sum(_count_lost_with_leases(state, name) for name in recent))
-    if not _too_many(settings, lost + silent, known):
+    missing = [(name, each) for name, some in overdue.items() for each in sorted(some) if each not in recent[name]]
+    unheard = silent + len(missing)
+    if not _too_many(settings, lost + unheard, known):
         return
-    missing = [(name, holder) for name, some in recent.items() for holder in some]
+    missing += [(name, holder) for name, some in recent.items() for holder in some]
     if state.features.holders_by_host and len(set(map(_source_of, missing))) + silent < settings.holders_min:
         return
     if scope == FLEET:
-        reason = sentences.fleet_brake_engaged(lost, known, silent)
-        if since_ms is None:  # otherwise `note_expiry` has recorded them
+        reason = sentences.fleet_brake_engaged(lost, known, unheard)
+        if since_ms is None:  # otherwise `_note_missing` has recorded them
             state.fleet_missing = dict.fromkeys(missing)
     else:
         reason = sentences.brake_engaged(lost, known, window_ms)
-        state.brake_missing.setdefault(scope, dict.fromkeys(recent[scope]))
+        if unheard:
+            reason = sentences.brake_engaged_by_silence(lost, known, window_ms, unheard)
+        state.brake_missing.setdefault(scope, dict.fromkeys(holder for _, holder in missing))
     _store(state, scope, reason, known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED if scope == FLEET else EventType.BRAKE_ENGAGED, scope, detail=reason)
 
@@ -343,7 +360,7 @@ def judge_fleet(state: State, *, alarmed: bool) -> None:
 
 
 def _silent(state: State) -> int:
-    """Estimate how many holders with leases are silent but have lost none yet."""
+    """Estimate how many holders with leases are silent but have lost none yet. Overdue ones are counted exactly."""
     sessions, sampled = state.sessions, 0
     heard: dict[HolderKey, bool] = {}
     for session_id in _sampled_sessions(state):
@@ -354,6 +371,8 @@ def _silent(state: State) -> int:
         if not namespace.brake.enabled or namespace.brake_engaged or key not in state.leases_by_holder:
             continue
         if session.holder in state.expired_holders.get(session.namespace, ()) or key in state.fleet_missing:
+            continue
+        if session.holder in state.overdue.holders.get(session.namespace, ()):
             continue
         left_ms = session.deadline_ms - state.clock_ms
         heard[key] = heard.get(key, False) or SILENT_SHARE * left_ms >= session.ttl_ms

@@ -41,6 +41,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
+        10: "streams that keep a session alive",
     }
 )
 """What a level added, for people."""
@@ -202,6 +203,9 @@ class Features:
     """The digest encodes the brakes' holders as maps. To copy 100,000 of them into lists takes a tenth of a second."""
     fair_sweep = Since(9)
     """Namespaces take turns in the sweep, and a claim waits for it only if a brake may come to hold the orphan."""
+
+    session_streams = Since(10)
+    """A node renews a session whose heartbeats are overdue while its stream is open: see `overdue`."""
 
 
 @lru_cache(maxsize=16)

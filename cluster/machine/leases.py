@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine import (
     endings,
     keeps,
     lockouts,
+    overdue,
     resources,
     sentences,
     stores,
@@ -498,6 +499,8 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
         state.note_renewer(session.namespace, session.holder)
     if brakes.listens(state, session.namespace):
         brakes.note_return(state, session.namespace, session.holder)
+    if state.overdue.rows:
+        state.overdue.discard(session.id)
     deadline_ms = state.clock_ms + session.ttl_ms
     if deadline_ms == session.deadline_ms:
         return session
@@ -515,6 +518,8 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
         if session is None or session.namespace != namespace:
             refusals.append((position, refuse_ended_session(state, session_id, namespace)))
             remaining.append(-1)
+        elif operation.by_stream:
+            remaining.append(overdue.renew(state, session))
         else:
             remaining.append(renew_session(state, session, caller).ttl_ms)
     return SessionsRenewed(tuple(remaining), tuple(refusals))
@@ -529,18 +534,21 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
             return SessionClosed(0)  # closing is idempotent
         return refuse_ended_session(state, operation.session_id, operation.namespace)
     ending = state.leases_by_session.count(session.id)
+    if session.id in state.overdue and not operation.on_behalf:
+        brakes.note_return(state, session.namespace, session.holder)
     end_session(state, session, EndReason.RELEASED, session.deadline_ms if operation.on_behalf else 0, operation.actor)
     return SessionClosed(ending)
 
 
 def end_session(state: State, session: Session, reason: EndReason, relied_until_ms: int = 0, actor: str = "") -> None:
+    heard_ms = state.heard_ms(session)
     state.drop_session(session)
     ended = EndedSession(
         session.id, session.namespace, session.holder, session.ttl_ms, state.clock_ms, reason, relied_until_ms, actor
     )
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)
-        lockouts.note_session_end(state, session)
+        lockouts.note_session_end(state, session, heard_ms)
     else:
         retire_session(state, ended)
     state.emit(

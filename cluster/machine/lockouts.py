@@ -213,10 +213,10 @@ def forget_lease(state: State, lease: Lease) -> None:
         state.lockouts.discard(_holder_key(lease.namespace, lease.holder))
 
 
-def note_session_end(state: State, session: Session) -> None:
+def note_session_end(state: State, session: Session, heard_ms: int) -> None:
     """Pass a refusal of the holder on to the session, whose last renewal is not remembered after its end."""
-    key, renewed_ms = session_key(session.id), session.deadline_ms - session.ttl_ms
-    if known := _mark_of_many(state, session, key, renewed_ms):
+    key = session_key(session.id)
+    if known := _mark_of_many(state, session, key, heard_ms):
         state.lockouts.put(key, Lockout(key, 0, known.refused_ms, known.grant, known.cause))
 
 

@@ -268,6 +268,16 @@ class Session(Record, frozen=True):
     created_ms: int
 
 
+class Overdue(Record, frozen=True):
+    """A session that only its stream keeps alive. Feature level 10."""
+
+    id: str
+    namespace: str
+    holder: str
+    heard_ms: int
+    """When its holder last renewed it."""
+
+
 class EndedSession(Record, frozen=True):
     FIELDS_ALWAYS: ClassVar[int] = 6
 

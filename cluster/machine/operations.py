@@ -236,6 +236,8 @@ class RenewSessions(Entry, frozen=True):
     namespace: str
     session_ids: tuple[str, ...]
     caller: Caller | None = None
+    by_stream: bool = False
+    """It is no heartbeat: a node sends it because the holder's stream is open."""
 
 
 class CloseSession(Entry, frozen=True):

@@ -12,7 +12,17 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
-from garbagetruck.cluster.machine import brakes, expectations, features, keeps, lockouts, membership, obstacles, sweep
+from garbagetruck.cluster.machine import (
+    brakes,
+    expectations,
+    features,
+    keeps,
+    lockouts,
+    membership,
+    obstacles,
+    overdue,
+    sweep,
+)
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.keeps import KeepFacts
@@ -508,8 +518,13 @@ class Queries:
                 return None
             ids = islice(state.leases_by_holder.values((namespace, name)), HOLDER_SAMPLE_MAX)
             sample = [view_lease(state, state.leases[each], clock_ms) for each in ids]
-            heard_ms = max(each.renewed_ms or max(each.created_ms, each.ended_ms - each.ttl_ms) for each in sample)
-            return HolderView(name, count, max(0, clock_ms - heard_ms), min(each.remaining_ms for each in sample))
+            silent_ms = max(0, clock_ms - max(map(heard_ms, sample)))
+            return HolderView(name, count, silent_ms, min(each.remaining_ms for each in sample))
+
+        def heard_ms(lease: LeaseView) -> int:
+            if lease.session_id in state.overdue:
+                return state.overdue[lease.session_id].heard_ms
+            return lease.renewed_ms or max(lease.created_ms, lease.ended_ms - lease.ttl_ms)
 
         names = [holder] if holder else list(islice(state.holders.after(namespace, after), SCANNED_ROWS_MAX + 1))
         page = page_of(enumerate(names, 1), view, 0, min(limit, 1 + SCANNED_ROWS_MAX // HOLDER_SAMPLE_MAX))
@@ -532,6 +547,11 @@ class Queries:
 
     def session(self, session_id: str, clock_ms: int) -> SessionView | None:
         return find_session(self._state, session_id, clock_ms)
+
+    def stream_due_in_ms(self, session_id: str, clock_ms: int) -> int | None:
+        """See `overdue.due_in_ms`. None if there is no such session, or not any more."""
+        session = self._state.sessions.get(session_id)
+        return None if session is None else overdue.due_in_ms(self._state, session, clock_ms)
 
     def sessions(
         self,

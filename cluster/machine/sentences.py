@@ -193,6 +193,10 @@ def brake_engaged(lost: int, known: int, window_ms: int) -> Sentence:
     return Sentence(f"{lost} of {known} holders lost leases by expiry within {window_ms} ms")
 
 
+def brake_engaged_by_silence(lost: int, known: int, window_ms: int, silent: int) -> Sentence:
+    return Sentence(f"{brake_engaged(lost, known, window_ms)}, and {silent} more are not heard")
+
+
 def fleet_brake_engaged(lost: int, known: int, silent: int) -> Sentence:
     return Sentence(
         f"of {known} holders in all namespaces {lost} lost leases by expiry, and {silent} more are not heard"

@@ -63,6 +63,7 @@ from garbagetruck.cluster.machine.model import (
     MemberRecord,
     Namespace,
     Outcomes,
+    Overdue,
     Quarantine,
     Removed,
     Resource,
@@ -215,6 +216,31 @@ class DrainingTable(Table[str, EndedSession]):
         return self.rows.get(next(ids, ""))
 
 
+class OverdueTable(Table[str, Overdue]):
+    """The overdue sessions, with their holders."""
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, Overdue, _id)
+        self.holders: dict[str, Counter[str]] = {}
+        """Namespace -> holder -> how many of its sessions are overdue; never 0."""
+
+    @override
+    def put(self, key: str, record: Overdue) -> None:
+        self.holders.setdefault(record.namespace, Counter())[record.holder] += key not in self.rows
+        super().put(key, record)
+
+    @override
+    def pop(self, key: str) -> Overdue:
+        record = super().pop(key)
+        counts = self.holders[record.namespace]
+        counts[record.holder] -= 1
+        if not counts[record.holder]:
+            del counts[record.holder]
+        if not counts:
+            del self.holders[record.namespace]
+        return record
+
+
 IDLE_RENEWERS_MAX = 10_000
 """Holders without a lease that a namespace remembers as renewing, plus one for each with a lease. At the limit, the
 older ones are forgotten until they renew again."""
@@ -311,6 +337,7 @@ class State:
         self.absences = AbsenceTable(digest, 90)
         self.returning = ReturningTable(digest, 91)
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
+        self.overdue = OverdueTable(digest, 93)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -480,9 +507,15 @@ class State:
         self.session_tokens.add(session.namespace, session.token)
         self.timers.schedule(session.deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
+    def heard_ms(self, session: Session) -> int:
+        """When its holder last renewed it. A renewal by its stream does not count."""
+        overdue = self.overdue.get(session.id)
+        return session.deadline_ms - session.ttl_ms if overdue is None else overdue.heard_ms
+
     def drop_session(self, session: Session) -> None:
         self.sessions.pop(session.id)
         self.returning.discard(session.id)
+        self.overdue.discard(session.id)
         self.session_tokens.remove(session.namespace, session.token)
 
     # -- resources --------------------------------------------------------------------------------------------

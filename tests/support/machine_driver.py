@@ -313,6 +313,9 @@ class MachineDriver:
     def heartbeat(self, *session_ids: str) -> RenewSessions:
         return RenewSessions(self.at_ms, self.namespace, session_ids)
 
+    def streaming(self, *session_ids: str) -> RenewSessions:
+        return RenewSessions(self.at_ms, self.namespace, session_ids, by_stream=True)
+
     def closing(self, session_id: str) -> CloseSession:
         return CloseSession(self.at_ms, self.namespace, session_id)
 

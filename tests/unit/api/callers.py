@@ -63,7 +63,7 @@ class Caller:
         return (await self("Acquire", resource=resource, **fields)).lease
 
 
-RENEWALS = "Renew BatchRenew KeepAlive RenewSession KeepSessionAlive"
+RENEWALS = "Renew BatchRenew KeepAlive RenewSession KeepSessionAlive AttachSession"
 ANYWHERE = "GetStatus ListMembers List WhoAmI ListHandlers"
 ALLOWED = {
     "monitor viewer client worker operator admin stranger": ANYWHERE,

@@ -47,6 +47,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "SessionService.OpenSession": {"holder": "h", "ttl_ms": 1_000},
     "SessionService.RenewSession": {"session_id": "x"},
     "SessionService.KeepSessionAlive": {"session_ids": ["x"]},
+    "SessionService.AttachSession": {"session_id": "x"},
     "SessionService.CloseSession": {"session_id": "x"},
     "SessionService.GetSession": {"session_id": "x"},
     "TemporaryService.FindOwner": {"place": temporary_pb2.Place(path="/a")},

@@ -302,7 +302,8 @@ class Walker:
 
     def renew_sessions(self) -> Operation:
         first, namespace, _ = self.some_session()
-        return RenewSessions(self.at_ms, namespace, (first, self.some_session()[0]))
+        by_stream = self.replicas.leader.features.session_streams and self.rng.random() < 0.5
+        return RenewSessions(self.at_ms, namespace, (first, self.some_session()[0]), by_stream=by_stream)
 
     def close_session(self) -> Operation:
         session_id, namespace, _ = self.some_session()

@@ -1,0 +1,62 @@
+"""`AttachSession`: while its stream is open, this node renews a session whose heartbeats are overdue.
+
+`machine/overdue.py` decides what such a renewal does. A stream that waits adds nothing to the log.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+
+from garbagetruck.cluster.api import access, errors, lease
+from garbagetruck.cluster.api.call import Call, require
+from garbagetruck.cluster.errors import OperatingError
+from garbagetruck.cluster.gateway import Consistency
+from garbagetruck.cluster.machine.operations import RenewSessions
+from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
+
+QUIET_S_MIN = 5.0
+QUIET_S_MAX = 20.0
+RESPONSES_PER_S = 500
+"""A proxy closes a stream that is quiet for long, often after 30 s. So each gets a response now and then: at this rate
+for all streams together, within those bounds."""
+AGE_MS_MAX = 1_000
+"""A follower's clock moves only with entries. An older entry suggests an outage, in which cluster time stands still."""
+RETRY_S_MIN = 0.05
+RETRY_S_MAX = 0.5
+
+
+async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIterator[AttachSessionResponse]:
+    require("session_id", request.session_id)
+    await _renew(call, request)
+    if await _due_in_ms(call, request.session_id) is None:
+        await call.read()  # the session has not reached this node yet
+    loop, respond_at_s, retry_s = asyncio.get_running_loop(), 0.0, RETRY_S_MIN
+    while (due_in_ms := await _due_in_ms(call, request.session_id)) is not None:
+        if loop.time() >= respond_at_s:
+            yield AttachSessionResponse()
+            quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
+            respond_at_s = loop.time() + quiet_s
+        if due_in_ms > 0:
+            wait_s, retry_s = due_in_ms / 1_000, RETRY_S_MIN
+        else:
+            wait_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
+            with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
+                await _renew(call, request)
+        await asyncio.sleep(min(wait_s, respond_at_s - loop.time()))
+
+
+async def _due_in_ms(call: Call, session_id: str) -> int | None:
+    view = await call.node.gateway.read(Consistency.STALE, timeout_s=RETRY_S_MAX)
+    clock_ms = max(view.clock_ms, view.machine.clock_ms + min(view.age_ms, AGE_MS_MAX))
+    return view.machine.stream_due_in_ms(session_id, clock_ms)
+
+
+async def _renew(call: Call, request: AttachSessionRequest) -> None:
+    """Judge the stream by the grants of this moment, and renew the session if that is due. Raises a refusal."""
+    call.restart_timeout()
+    if call.rights.checked:
+        call.rights.identify()
+        await access.authorize(call, request)
+    await lease.renew_one_session(
+        call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,), by_stream=True)
+    )
