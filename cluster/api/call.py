@@ -127,7 +127,7 @@ class Backend:
     last_heard: dict[str, NodeStatus] = field(default_factory=dict)
     """The last status of each current member."""
     batches: BatchRoom = field(default_factory=BatchRoom)
-    session_streams: set["Call"] = field(default_factory=set)
+    session_streams: set["Call"] = field(default_factory=set, init=False)
     """The calls of `AttachSession`. They have their own limit, and a node that stops does not wait for them."""
     feed: EventFeed = field(init=False)
     signs: SignsOfLife = field(init=False)

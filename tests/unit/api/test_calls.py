@@ -89,8 +89,8 @@ def test_mutations_have_request_id_lists_have_paging() -> None:
             if method.name.startswith("List") and method.name not in ("ListMembers", "ListHandlers"):
                 assert fields["page_size"].type == FieldDescriptor.TYPE_INT32
                 assert "page_token" in fields
-            elif service.name != "WorkerService" and not method.name.startswith(
-                ("Get", "List", "Keep", "Watch", "Explain", "Preview", "Verify", "Save", "Who", "Check", "Inspect")
+            elif (service.name != "WorkerService" and not method.server_streaming) and not method.name.startswith(
+                ("Get", "List", "Explain", "Preview", "Who", "Check", "Inspect")
             ):
                 assert "request_id" in fields, method.full_name
 

@@ -44,6 +44,22 @@ def refuse(log, *leases):
     accepted(log.one(NoteRefusal(log.at_ms, "default", "", tuple(each.id for each in leases))), Acknowledged)
 
 
+@pytest.mark.parametrize("named", ["session", "holder"])
+def test_i12_stream_clears_no_refusal(log, named):
+    session = log.session().id
+    log.lease(cleanup=file("r"), session=session)
+    log.advance(1)
+    log.one(
+        NoteRefusal(log.at_ms, "default", "g", **{"session_ids": (session,)} if named == "session" else {"holder": "h"})
+    )
+    for _ in range(3):
+        log.advance(TTL_MS // 2)
+        log.one(log.streaming(session))
+    assert log.resource().leases
+    log.outlast(TTL_MS)
+    assert held_for(log) == ["h"]
+
+
 def test_refused_renewal_turns_expiry_into_hold(log, refusal):
     assert log.machine.refusal_is_news(refusal())
     log.one(refusal())

@@ -1,0 +1,104 @@
+"""`AttachSession`: a node renews an overdue session while its stream is open, and may do so."""
+
+import asyncio
+
+import grpc
+import pytest
+
+from garbagetruck.cluster.api import session_stream
+from garbagetruck.cluster.api.call import ApiLimits
+from garbagetruck.cluster.errors import NoLeader
+from garbagetruck.cluster.machine.operations import NoteRefusal
+from tests.support.waiting import eventually
+from tests.unit.api.callers import Caller, file, grant
+from tests.unit.api.stand import closed, stand
+
+TTL_MS = 200
+GRANTS = grant("app", "client", cleanups=["*"]) + grant("other", "client")
+
+
+async def attached(api, name=""):
+    """A session with a lease, and its open stream."""
+    caller = Caller(api.channel, name)
+    session = (await caller("OpenSession", holder="app", ttl_ms=TTL_MS)).session.id
+    await caller.acquire(session, holder="app", session_id=session, cleanup=file(session))
+    stream = caller.start("AttachSession", session_id=session)
+    assert await stream.read() is not grpc.aio.EOF
+    return session, stream
+
+
+def left_ms(api, session):
+    return api.gateway.machine.session(session, api.gateway.clock_ms).remaining_ms
+
+
+def pass_time(api, by_ms):
+    api.gateway.apply(at_ms=api.gateway.clock_ms + by_ms)
+
+
+async def test_i15_open_stream_renews_overdue_session(api):
+    session, stream = await attached(api)
+    for _ in range(3):
+        pass_time(api, 150)
+        await eventually(lambda: left_ms(api, session) == TTL_MS)
+    stream.cancel()
+    await eventually(lambda: not api.backend.session_streams)
+    assert left_ms(api, session) == TTL_MS, "the end of a stream ends nothing"
+
+
+async def test_idle_stream_gets_responses_and_writes_nothing(api, monkeypatch):
+    monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.01)
+    _, stream = await attached(api)
+    with api.untouched():
+        for _ in range(3):
+            assert await stream.read() is not grpc.aio.EOF
+
+
+async def test_stream_outlasts_an_election(api):
+    session, _stream = await attached(api)
+    api.gateway.failure = NoLeader("none")
+    pass_time(api, 150)
+    await api.gateway.asked(len(api.gateway.timeouts_s) + 2)
+    api.gateway.failure = None
+    await eventually(lambda: left_ms(api, session) == TTL_MS)
+
+
+async def test_stream_ends_with_its_session(api):
+    session, stream = await attached(api)
+    await Caller(api.channel)("CloseSession", session_id=session)
+    assert await stream.read() is grpc.aio.EOF
+    assert await Caller(api.channel).reason("AttachSession", session_id=session) == "SESSION_ENDED"
+
+
+@pytest.mark.parametrize("feature_level", [9])
+async def test_older_cluster_refuses_the_stream(api):
+    session = (await Caller(api.channel)("OpenSession", holder="app", ttl_ms=TTL_MS)).session.id
+    assert await Caller(api.channel).reason("AttachSession", session_id=session) == "FEATURE_NOT_ENABLED"
+
+
+async def test_i12_each_renewal_is_judged_by_the_grants_of_its_moment(tmp_path):
+    access = closed(tmp_path, GRANTS)
+    async with stand(access=access) as api:
+        session, _stream = await attached(api, "app")
+        assert await Caller(api.channel, "other").reason("AttachSession", session_id=session) == "PERMISSION_DENIED"
+        await Caller(api.channel, "app")("RenewSession", session_id=session)
+        (tmp_path / "grants.toml").write_text(grant("other", "client"))
+        access.refresh()
+        api.gateway.submitted.clear()
+        pass_time(api, 150)
+        await eventually(lambda: api.gateway.submitted)
+        assert {type(each) for each in api.gateway.submitted} == {NoteRefusal}
+        pass_time(api, 100)
+        assert api.gateway.machine.resource("default", session).holds
+
+
+async def test_streams_have_their_own_limit():
+    async with stand(ApiLimits(streams_max=1)) as api:
+        (session, _stream), caller = await attached(api), Caller(api.channel)
+        assert await caller.reason("AttachSession", session_id=session) == "OVERLOADED"
+        assert await caller.reason("KeepSessionAlive", session_ids=[session]) == "OK"
+
+
+async def test_stream_does_not_delay_a_stop(api):
+    _, _stream = await attached(api)
+    async with asyncio.timeout(10):
+        await api.server.leave(grace_s=60)
