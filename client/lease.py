@@ -5,6 +5,7 @@ later than on the cluster. A loss is final. This module makes no calls.
 """
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -300,7 +301,8 @@ class Lease(HeldLease):
                     yield
                 finally:
                     watcher.cancel()
-                    await asyncio.wait([watcher])
+                    if not isinstance(sys.exception(), GeneratorExit):  # a coroutine that is being closed cannot wait
+                        await asyncio.wait([watcher])
         except TimeoutError as expired:
             if not scope.expired():
                 raise

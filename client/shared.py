@@ -10,7 +10,7 @@ import threading
 
 from typing_extensions import override
 
-from garbagetruck.client.connection.portal import is_forked
+from garbagetruck.client.connection.process import FORKED, PROCESS, is_forked
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TemporaryCalls
@@ -35,9 +35,9 @@ class SharedClient(TemporaryCalls):
     @override
     def _borrow(self, block: Temporary) -> Leasing:
         key = (*map(os.environ.get, VARIABLES), *(each for each in OBSERVERS.copy() if each.redirect))
+        if is_forked():
+            raise RuntimeError(FORKED_IN_BLOCK if self._trucks and PROCESS.refusal == FORKED else PROCESS.refusal)
         with self._lock:
-            if is_forked() and self._trucks:
-                raise RuntimeError(FORKED_IN_BLOCK)
             if key not in self._trucks:
                 self.close_idle()
                 self._trucks[key] = connect_sync().open()
@@ -48,6 +48,8 @@ class SharedClient(TemporaryCalls):
 
     def close_idle(self) -> None:
         """Close each client that has no open block. The next block opens another."""
+        if is_forked():
+            return
         with self._lock:
             for key in [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]:
                 self._trucks.pop(key).close()

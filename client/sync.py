@@ -26,6 +26,7 @@ from garbagetruck.client.connection.portal import (
     entering,
     iterating,
     plain_as,
+    waits_for_exit,
 )
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import GarbageTruckError
@@ -307,11 +308,20 @@ class SyncTruck(SyncWrapper[Truck]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        async def leave(given: BaseException | None) -> None:
+            try:
+                await self.wrapped.__aexit__(kind, given, traceback)
+            finally:
+                if not waits:
+                    self.portal.__exit__(kind, given, traceback)
+
+        waits = waits_for_exit(error)
         try:
             if self.portal.is_open:
-                self.portal.run(self.wrapped.__aexit__(kind, error, traceback))
+                self.portal.leave(leave, error)
         finally:
-            self.portal.__exit__(kind, error, traceback)
+            if waits:
+                self.portal.__exit__(kind, error, traceback)
 
     def open(self) -> Self:
         """Connect without a `with` block, as in a notebook."""

@@ -9,6 +9,7 @@ from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
+from garbagetruck.client.session.state import SessionState
 from garbagetruck.client.session.tracked_lease import TrackedLease
 from garbagetruck.client.temporary.blocks import Temporary
 from garbagetruck.client.temporary.leasing import Leasing
@@ -60,7 +61,7 @@ def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
 )
 def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     """After an outage of the cluster, the files of running blocks are deleted."""
-    patch.setattr(Session, "_is_needed", lambda self: not self._check_loss())
+    patch.setattr(SessionState, "needs_heartbeat", lambda self: not self.check_loss())
 
 
 @mutant(
@@ -93,7 +94,7 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
     close = Session._close
 
     async def without_blocks(self: Session) -> None:
-        for tracked in self._registration.tracked.values():
+        for tracked in self._state.tracked.values():
             tracked.in_block = False
         await close(self)
 

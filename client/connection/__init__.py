@@ -14,7 +14,7 @@ This module sends a call, and retries it on other nodes while that is safe and t
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
 from traceback import clear_frames
@@ -32,7 +32,8 @@ from garbagetruck.client.connection.failures import (
     may_have_effect,
     not_connected,
 )
-from garbagetruck.client.connection.portal import Portal, is_forked, refuse_if_forked
+from garbagetruck.client.connection.portal import Leave, Portal
+from garbagetruck.client.connection.process import is_forked, refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     GarbageTruckError,
@@ -351,6 +352,45 @@ class Connection:
         """As `run`, for a caller that does not await."""
         assert self._portal is not None, "a client without a thread of its own serves only `async with`"
         return self._portal.run(work)
+
+    def leave_blocking(self, leave: Leave, error: BaseException | None) -> None:
+        """As `run_blocking`, for the exit of a block: see `Portal.leave`."""
+        assert self._portal is not None, "a client without a thread of its own serves only `async with`"
+        self._portal.leave(leave, error)
+
+    def sends_exit(self, leave: Leave, error: BaseException | None) -> bool:
+        """Send the exit of an `async with` block whose coroutine is being closed, and so cannot await it any more.
+
+        Returns whether it did that. Otherwise the caller leaves the block as usual.
+        """
+        if not isinstance(error, GeneratorExit) or self._portal is None or not self._portal.is_open:
+            return False
+        self._portal.send(leave, error)
+        return True
+
+    @property
+    def route(self) -> tuple[int, object]:
+        """Changes when calls take another channel, or other credentials."""
+        return self._endpoints.current.number, self._credentials.metadata
+
+    async def listen(
+        self, select: ServerStream[RequestT, ResponseT], request: RequestT, on_message: Callable[[], None]
+    ) -> None:
+        """Read a stream from the current node until it ends or fails. That has no effect on the choice of node.
+
+        It has no timeout, which would end a healthy stream after each stall of this process. Use it inside `run`.
+        """
+        endpoint = self._endpoints.with_room_for_stream()
+        call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
+        endpoint.streams.add(call)
+        try:
+            with suppress(grpc.aio.AioRpcError):
+                async for _ in call:
+                    on_message()
+        finally:
+            call.cancel()
+            endpoint.streams.discard(call)
+            del call, endpoint  # the traceback of a cancellation would keep gRPC's threads running
 
     @property
     def has_credentials(self) -> bool:

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.client.connection import Connection, Reply, Unary
-from garbagetruck.client.connection.portal import refuse_if_forked
+from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     DeadlineExceeded,

@@ -20,7 +20,7 @@ from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Reply, final_erro
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.connection.failures import error_of_status
-from garbagetruck.client.connection.portal import refuse_if_forked
+from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.v1 import header_pb2, lease_pb2
 
 ITEMS_MAX = 256

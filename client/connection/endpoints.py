@@ -5,10 +5,11 @@ once. A channel that is silent, or unavailable again and again, is replaced: its
 module does not classify failures.
 """
 
+import itertools
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
 from garbagetruck.base.forking import grpc
@@ -33,6 +34,8 @@ RECONNECT_NS = NS_PER_S // 4
 RELOAD_NS = NS_PER_S
 """The credentials' files are read again before a call, at most this often."""
 
+STREAMS_PER_CHANNEL_MAX = 50
+"""A proxy allows about 100 calls on a connection. If sessions' streams took them all, heartbeats would starve."""
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """A page of 1,000 leases with all their labels is larger than gRPC's default of 4 MiB."""
@@ -88,13 +91,19 @@ class Stubs:
         self.worker = worker_pb2_grpc.WorkerServiceStub(channel)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Endpoint:
     """One node, as this client reaches it."""
 
     address: str
     channel: "grpc.aio.Channel"
     stubs: Stubs
+    number: int = field(default_factory=itertools.count().__next__)
+    """Tells channels apart without keeping them alive."""
+    streams: set[object] = field(default_factory=set)
+    """The open streams of sessions."""
+    spares: list["Endpoint"] = field(default_factory=list)
+    """More channels to that address, for the streams that do not fit."""
 
     def is_connected(self) -> bool:
         """Whether its connection is established, as far as is known here."""
@@ -164,7 +173,7 @@ class Endpoints:
         """Close every channel; calls that are under way are cancelled."""
         endpoints = [*self._endpoints, *self._successors.values()]
         self._endpoints, self._successors = [], {}
-        for endpoint in endpoints:
+        for endpoint in (each for first in endpoints for each in (first, *first.spares)):
             await endpoint.channel.close()
 
     def __len__(self) -> int:
@@ -177,6 +186,15 @@ class Endpoints:
             message = "not connected; use `async with garbagetruck.connect(...)`"
             raise RuntimeError(message)
         return self._at(self._current)
+
+    def with_room_for_stream(self) -> Endpoint:
+        """The current endpoint, or a spare one of it."""
+        current = self.current
+        for each in (current, *current.spares):
+            if len(each.streams) < STREAMS_PER_CHANNEL_MAX:
+                return each
+        current.spares.append(self._make(current.address))
+        return current.spares[-1]
 
     def follower(self) -> Endpoint | None:
         """A node that is not known to lead and has not failed lately; the current one if possible."""

@@ -2,175 +2,44 @@
 
 `blocking`, `iterating` and `entering` turn an asynchronous method into a synchronous one with the same types.
 
-- All open portals of a process share one thread, which ends with the last of them.
-- A caller that is interrupted cancels the work it waits for.
-- A forked child neither uses nor closes anything that its parent had open.
+- A caller that is interrupted cancels the work it waits for. So does one that finds the thread stuck.
+- The exit of a block is never lost. Where nobody can wait for it, it is sent, and goes on by itself.
 
 This module knows nothing of leases, sessions or calls.
 """
 
 import asyncio
-import gc
-import os
-import selectors
 import sys
 import threading
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
-from importlib import import_module
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
-from typing_extensions import override
-
-from garbagetruck.base.forking import fork_handlers_are_off
+from garbagetruck.client.connection.process import CHECK_S, PROCESS, ClientThread, is_forked, logger, may_wait
 from garbagetruck.client.connection.tracebacks import ShortTracebacks, short_traceback
-from garbagetruck.client.logs import logger_of
-from garbagetruck.client.world import monotonic_s
+from garbagetruck.client.errors import OutcomeUnknown
 
 T = TypeVar("T")
 S = TypeVar("S")
 P = ParamSpec("P")
 
-FORKED = (
-    "this process was forked while its parent had a gRPC connection open, and gRPC does not survive that: "
-    "connect only after forking, close first, or use spawn"
-)
+Leave = Callable[[BaseException | None], Awaitable[bool | None]]
+"""The exit of a block. It takes the body's exception."""
+
 NOT_CONNECTED = "not connected; use `async with garbagetruck.connect(...)` or `with garbagetruck.connect_sync(...)`"
+CANNOT_WAIT = "a finalizer that runs on the client's own thread cannot wait for a call"
 
 WAKE_S_MAX = 0.25
 """A program's loop polls this often while it waits for the client's thread.
 
 Other threads cannot wake it once a forked child has closed its copy of that loop.
 """
-GRPC_STOP_S_MAX = 2.0
-"""How long the first fork after closing waits for gRPC's threads to end, in seconds."""
-GRPC_STOP_POLL_S = 0.005
-GRPC_THREAD_NAMES = (
-    b"event_engine",
-    b"lifeguard",
-    b"grpc_global_tim",
-    b"grpc_shutdown",
-    b"default-exec",
-    b"resolver-exec",
-)
-GRPC_POLLER = "_poll_wrapper"
-"""Part of the name of the Python thread that serves `grpc.aio`."""
-
-logger = logger_of("portal")
-
-
-class _Loop(asyncio.SelectorEventLoop):
-    """The loop of the client's thread."""
-
-    def __init__(self) -> None:
-        # Not epoll: a forked child would share its registrations, and remove them when it closes its copy.
-        super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
-
-    @override
-    def time(self) -> float:
-        """Heartbeats go on while the program has frozen its time."""
-        return monotonic_s()
-
-    def call_soon_threadsafe(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override, explicit-override]
-        """Drop what comes after closing: grpc.aio delivers the end of a cancelled call by way of any other loop."""
-        try:
-            return super().call_soon_threadsafe(*args, **kwargs)
-        except RuntimeError:
-            if not self.is_closed():
-                raise
-            return None
-
-
-class _Thread(threading.Thread):
-    """Runs a loop. A daemon, so that a program that forgets to close its client can end."""
-
-    def __init__(self) -> None:
-        super().__init__(target=self._work, name="garbagetruck-client", daemon=True)
-        self.loop = _Loop()
-        self.stopping = asyncio.Event()
-
-    def _work(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
-            runner.run(self.stopping.wait())
-
-
-class _Process:
-    """What the portals of a process share, and what a fork does to it."""
-
-    def __init__(self) -> None:
-        self.lock = threading.RLock()
-        self.portals: set[Portal] = set()
-        self.thread: _Thread | None = None
-        self.inherited_grpc = False
-        self.closed_since_fork = False
-        self._forks_with_grpc = False
-        self._first_pid = os.getpid()
-        self._watches_forks = False
-
-    def watch_forks(self) -> None:
-        """Begins with the first connection, since an import must change nothing."""
-        if self._watches_forks or not hasattr(os, "register_at_fork"):
-            return
-        self._watches_forks = True
-        os.register_at_fork(before=self.before_fork, after_in_child=self.after_fork_in_child)
-        # No hook saw earlier forks. Python still knows the threads that they left behind, but has no public list.
-        threads = getattr(threading, "_dangling", ()) if os.getpid() != self._first_pid else ()
-        self.inherited_grpc = any(GRPC_POLLER in each.name for each in set(threads) - set(threading.enumerate()))
-
-    def before_fork(self) -> None:
-        if self.portals and not fork_handlers_are_off():
-            logger.warning(
-                "forking while connected: gRPC's fork handlers may crash the child; set GRPC_ENABLE_FORK_SUPPORT=0"
-            )
-        if self.closed_since_fork and not self.portals:
-            self.closed_since_fork = False
-            if _grpc_is_running():
-                gc.collect()  # gRPC stops when its last object is freed, which may be part of a reference cycle
-            until = monotonic_s() + GRPC_STOP_S_MAX
-            while _grpc_is_running() and monotonic_s() < until:
-                time.sleep(GRPC_STOP_POLL_S)
-        self._forks_with_grpc = _grpc_is_running()
-        if self.portals or self._forks_with_grpc:
-            import_module("ctypes")  # only a fork needs it, and the child of a threaded process should load no library
-
-    def after_fork_in_child(self) -> None:
-        self.lock = threading.RLock()
-        if self.portals or self._forks_with_grpc:
-            self.inherited_grpc = True
-            ctypes = import_module("ctypes")
-            # Never freed, not even at exit: gRPC's finalizers would shut down sockets that the parent uses.
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
-
-
-def _grpc_is_running() -> bool:
-    """Whether gRPC has threads that a forked child would lack. gRPC has no API for this, so thread names decide."""
-    if any(GRPC_POLLER in thread.name for thread in threading.enumerate()):
-        return True
-    for task in Path("/proc/self/task").glob("*") if fork_handlers_are_off() else ():
-        with suppress(OSError):  # it has just ended
-            if (task / "comm").read_bytes().startswith(GRPC_THREAD_NAMES):
-                return True
-    return False
-
-
-_process = _Process()
-
-
-def is_forked() -> bool:
-    """Whether this process was forked from one in which gRPC ran. Whatever is open here belongs to that one."""
-    return _process.inherited_grpc
-
-
-def refuse_if_forked() -> None:
-    """Raise a `RuntimeError` that says what to do, where using gRPC would hang or harm the parent process."""
-    if is_forked():
-        raise RuntimeError(FORKED)
+CLOSED_GENERATOR_S_MAX = 0.5
+"""How long a generator that is closed waits for its block's exit. The garbage collector may close it under any lock."""
 
 
 class _Job(Generic[T]):
@@ -185,27 +54,29 @@ class _Job(Generic[T]):
         self.notify = notify
         self.context = copy_context()
 
-    def cancel(self, undo: Callable[[T], object] | None = None) -> None:
+    def give_up(self, undo: Callable[[T], object] | None = None, *, cancels: bool = True) -> None:
         """Cancel the task after its first step, so that its `finally` clauses run. Only `undo` gets its result."""
 
         def discard(task: asyncio.Future[T]) -> None:
             if not task.cancelled() and task.exception() is None and undo is not None:
                 undo(task.result())
 
-        def cancel() -> None:
+        def give_up() -> None:
             self.task.add_done_callback(discard)
-            self.task.cancel()
+            if cancels:
+                self.task.cancel()
 
-        self.loop.call_soon_threadsafe(self.loop.call_soon, cancel)
+        self.loop.call_soon_threadsafe(self.loop.call_soon, give_up)
 
 
 class _Bridge:
     """Carries jobs from a program's loop to the client's and back. Those of one turn cross with a single wake-up."""
 
-    def __init__(self, submit: Callable[[list[_Job[Any]]], None], forget: Callable[[], object]) -> None:
+    def __init__(self, submit: Callable[[list[_Job[Any]]], ClientThread], forget: Callable[[], object]) -> None:
         self._loop = asyncio.get_running_loop()
         self._submit = submit
         self._forget = forget
+        self._thread: ClientThread | None = None
         self._waiters: dict[_Job[Any], asyncio.Future[None]] = {}
         self._outgoing: list[_Job[Any]] = []
         self._ended: list[_Job[Any]] = []
@@ -222,7 +93,7 @@ class _Bridge:
         except asyncio.CancelledError:
             self._send()
             if hasattr(job, "loop") and not is_forked():
-                job.cancel()
+                job.give_up()
                 if job in self._waiters:
                     await self._wait(job)
             raise
@@ -237,9 +108,9 @@ class _Bridge:
         jobs, self._outgoing = self._outgoing, []
         try:
             if jobs:
-                self._submit(jobs)
+                self._thread = self._submit(jobs)
         except RuntimeError as error:
-            self._wake(jobs, str(error))
+            self._wake(jobs, partial(RuntimeError, str(error)))
 
     def _notify(self, job: _Job[Any]) -> None:
         self._ended.append(job)
@@ -253,13 +124,13 @@ class _Bridge:
         with suppress(RuntimeError):  # the program's loop was closed
             self._loop.call_soon_threadsafe(self._wake, jobs)
 
-    def _wake(self, jobs: list[_Job[Any]], problem: str = "") -> None:
+    def _wake(self, jobs: list[_Job[Any]], error: Callable[[], Exception] | None = None) -> None:
         for job in jobs:
             waiter = self._waiters.pop(job, None)
             if waiter is None or waiter.done():
                 continue
-            if problem:
-                waiter.set_exception(RuntimeError(problem))
+            if error:
+                waiter.set_exception(error())
             else:
                 waiter.set_result(None)
         if not self._waiters:
@@ -269,7 +140,12 @@ class _Bridge:
     def _poll(self) -> None:
         self._timer = self._loop.call_later(WAKE_S_MAX, self._poll)
         if is_forked():
-            self._wake(list(self._waiters), FORKED)
+            self._wake(list(self._waiters), partial(RuntimeError, PROCESS.refusal))
+        elif self._thread is not None and (problem := self._thread.problem()):
+            stuck = [each for each in self._waiters if hasattr(each, "loop")]
+            for job in stuck:
+                job.give_up()
+            self._wake(stuck, partial(OutcomeUnknown, problem))
 
 
 class Portal:
@@ -280,21 +156,17 @@ class Portal:
 
     def __init__(self, owner: object = None) -> None:
         self._owner = owner
-        self._thread: _Thread | None = None
+        self._thread: ClientThread | None = None
         self._jobs: set[_Job[Any]] = set()
+        self._exits: set[_Job[Any]] = set()
+        """The jobs of `send` that have not ended."""
         self._bridges: dict[asyncio.AbstractEventLoop, _Bridge] = {}
 
     def __enter__(self) -> Self:
-        with _process.lock:
-            _process.watch_forks()
-            refuse_if_forked()
-            assert self._thread is None, "started twice"
-            if _process.thread is None:
-                thread = _Thread()
-                thread.start()
-                _process.thread = thread
-            self._thread = _process.thread
-            _process.portals.add(self)
+        is_forked()  # a child needs a new lock
+        with PROCESS.lock:
+            assert self._thread is None or is_forked(), "started twice"
+            self._thread = PROCESS.add(self)
         return self
 
     def __exit__(
@@ -303,17 +175,13 @@ class Portal:
         thread = self._thread
         if thread is None or not self.is_open:
             return
-        with _process.lock:
+        with PROCESS.lock:
             self._thread = None
             for job in self._jobs.copy():
-                job.cancel()
-            _process.portals.discard(self)
-            if _process.portals:
-                return
-            _process.thread, _process.closed_since_fork = None, True
-        thread.loop.call_soon_threadsafe(thread.stopping.set)
-        if thread is not threading.current_thread():
-            thread.join()
+                job.give_up()
+            was_last = PROCESS.remove(self)
+        if was_last:
+            thread.stop()
 
     @property
     def is_open(self) -> bool:
@@ -323,20 +191,47 @@ class Portal:
     def run(self, awaitable: Awaitable[T], undo: Callable[[T], object] | None = None) -> T:
         """Block until something is done on the client's thread; returns or raises what it does.
 
-        If the caller is interrupted and the work succeeds all the same, that thread calls `undo` with the result.
+        If the caller stops waiting and the work succeeds all the same, that thread calls `undo` with the result. Raises
+        `OutcomeUnknown` if that thread is stuck, or if the caller is one that cannot wait for it.
         """
-        ended: Future[asyncio.Future[T]] = Future()
-        job = _Job(awaitable, lambda job: ended.set_result(job.task))
-        self._submit([job])
+        (ended := threading.Lock()).acquire()  # a bare lock, because a finalizer may run while any other is held
+        job = _Job(awaitable, lambda _: ended.release())
+        thread = self._submit([job])
+        if not may_wait():
+            job.give_up(undo, cancels=False)
+            raise OutcomeUnknown(f"{CANNOT_WAIT}, so it was only sent")
         try:
-            task = ended.result()
+            _wait_for(ended, thread)
         except BaseException:
-            job.cancel(undo)
+            job.give_up(undo)
             raise
-        if task.cancelled():
+        if job.task.cancelled():
             raise CancelledError
         with short_traceback:
-            return task.result()
+            return job.task.result()
+
+    def leave(self, leave: Leave, error: BaseException | None) -> bool | None:
+        """As `run`, for the exit of a synchronous block. It is only sent where waiting could block for ever."""
+        if waits_for_exit(error):
+            return self.run(leave(error))
+        self.send(leave, error, wait_s=CLOSED_GENERATOR_S_MAX if may_wait() and not self._exits else 0.0)
+        return None
+
+    def send(self, leave: Leave, error: BaseException | None, *, wait_s: float = 0.0) -> None:
+        """Begin the exit of a block, which goes on by itself. Only the log hears of its failure."""
+
+        def end(job: _Job[Any]) -> None:
+            self._exits.discard(job)
+            ended.release()
+            if not job.task.cancelled() and (failure := job.task.exception()) is not None:
+                logger.warning("a block was left where nobody could wait, and that failed: %s", failure)
+
+        (ended := threading.Lock()).acquire()
+        # With `GeneratorExit` itself, the exit would be sent on once more.
+        job = _Job(leave(asyncio.CancelledError() if isinstance(error, GeneratorExit) else error), end)
+        self._exits.add(job)
+        self._submit([job])
+        ended.acquire(timeout=wait_s)
 
     def run_async(self, awaitable: Awaitable[T]) -> Awaitable[T]:
         """As `run`, from any event loop. When cancelled, it waits until the work has ended."""
@@ -356,9 +251,8 @@ class Portal:
                 while found := self.run(_next(iterator)):
                     yield found[0]
         finally:
-            # The garbage collector may come here on the client's thread, whose loop then closes the iterator itself.
-            if self.is_open and self._thread is not threading.current_thread():
-                self.run(_close(iterator))
+            if self.is_open:
+                self.leave(lambda _: _close(iterator), sys.exception())
 
     async def iterate_async(self, iterator: AsyncIterator[T]) -> AsyncGenerator[T, None]:
         """As `iterate`, from any event loop."""
@@ -370,20 +264,22 @@ class Portal:
             if self.is_open:
                 await self.run_async(_close(iterator))
 
-    def _submit(self, jobs: list[_Job[Any]]) -> None:
-        with _process.lock:
-            if self._thread is None or not self.is_open:
+    def _submit(self, jobs: list[_Job[Any]]) -> ClientThread:
+        is_forked()  # a child needs a new lock
+        with PROCESS.lock:
+            if (thread := self._thread) is None or not self.is_open:
                 self._refuse([job.awaitable for job in jobs])
             for job in jobs:
-                job.loop = self._thread.loop
+                job.loop = thread.loop
             self._jobs.update(jobs)
-            self._thread.loop.call_soon_threadsafe(self._start, jobs)
+            thread.loop.call_soon_threadsafe(self._start, jobs)
+        return thread
 
     def _refuse(self, work: list[Awaitable[Any]]) -> NoReturn:
         for each in work:
             if isinstance(each, Coroutine):
                 each.close()
-        raise RuntimeError(FORKED if is_forked() else NOT_CONNECTED)
+        raise RuntimeError(PROCESS.refusal or NOT_CONNECTED)
 
     def _start(self, jobs: list[_Job[Any]]) -> None:
         for job in jobs:
@@ -393,6 +289,17 @@ class Portal:
     def _end(self, job: _Job[Any], _: object) -> None:
         self._jobs.discard(job)
         job.notify(job)
+
+
+def waits_for_exit(error: BaseException | None) -> bool:
+    """Whether this thread waits for the exit of a synchronous block whose body raised `error`."""
+    return may_wait() and not isinstance(error, GeneratorExit)
+
+
+def _wait_for(ended: threading.Lock, thread: ClientThread) -> None:
+    while not ended.acquire(timeout=CHECK_S):
+        if problem := thread.problem():
+            raise OutcomeUnknown(problem)
 
 
 class SyncWrapper(ShortTracebacks, Generic[T]):
@@ -427,9 +334,11 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
     ) -> bool | None:
         if is_forked():
             return None
-        leaving = self._context.__aexit__(kind, error, traceback)
         if self._portal.is_open:
-            return self._portal.run(leaving)
+            return self._portal.leave(
+                lambda given: self._context.__aexit__(None if given is None else type(given), given, traceback), error
+            )
+        leaving = self._context.__aexit__(kind, error, traceback)
         with closing(leaving), suppress(StopIteration):  # it may have nothing left to wait for
             leaving.send(None)
             raise RuntimeError(NOT_CONNECTED)

@@ -7,13 +7,15 @@
 
 import asyncio
 from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
+from functools import partial
 from types import TracebackType
+from typing import Any
 
 from typing_extensions import override
 
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, on_client_thread
-from garbagetruck.client.connection.portal import is_forked
+from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     DeadlineExceeded,
@@ -23,11 +25,12 @@ from garbagetruck.client.errors import (
     SessionLost,
     Unavailable,
 )
-from garbagetruck.client.lease import Lease, Lost
+from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest, LeaseState
 from garbagetruck.client.session.registration import Registration
-from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
+from garbagetruck.client.session.state import Phase, SessionState
+from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 
 NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
@@ -36,17 +39,19 @@ logger = logger_of("holdings")
 
 
 class Holdings:
-    """The program's side of one session. `lost` is the session's."""
+    """The program's side of one session."""
 
-    def __init__(self, caller: Caller, registration: Registration, lost: Lost) -> None:
+    def __init__(self, caller: Caller, registration: Registration, state: SessionState) -> None:
         self._caller = caller
         self._registration = registration
-        self._lost = lost
+        self._state = state
         self._acquires: dict[asyncio.Task[None], asyncio.Event] = {}
         """Each with the event of its end. Waiting for that costs a third of `asyncio.wait`."""
         self._keeps: dict[asyncio.Task[None], TrackedLease] = {}
-        self.has_crashed = False
-        """Set by `Session.crash`. Leaving a block then sends nothing, and raises only in place of a keep."""
+
+    @property
+    def has_crashed(self) -> bool:
+        return self._state.phase is Phase.CRASHED
 
     # -- Acquires ------------------------------------------------------------------------------------------------------
 
@@ -62,9 +67,10 @@ class Holdings:
     def abandon(self, tracked: TrackedLease) -> None:
         """Have a heartbeat release a lease that the program never got. Any thread may call it."""
         if not tracked.asked.request_id:
-            tracked.in_block, tracked.wish = False, Wish.ABANDON
+            tracked.in_block = False
+            tracked.note(Event.ACQUIRE_GIVEN_UP)
             if hasattr(tracked, "lease"):
-                self._registration.hurry()
+                self._state.hurry()
 
     async def _acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         self._require_session()
@@ -77,7 +83,7 @@ class Holdings:
             await ended.wait()
             if not task.cancelled():  # otherwise the session was closed
                 task.result()
-        if tracked.asked.unkeep and self._lost.is_given_back:  # a refusal would say that the keep still stands
+        if tracked.asked.unkeep and self._state.lost.is_given_back:  # a refusal would say that the keep still stands
             raise OutcomeUnknown(
                 f"the session was closed during the acquire of {tracked.asked.resource!r}, which may be erased now; "
                 "if it shall stay, acquire it in another session and keep it",
@@ -89,33 +95,35 @@ class Holdings:
         try:
             await self._registration.acquire(tracked, timeout)
         except OutcomeUnknown:
-            self._registration.hurry()
+            self._state.hurry()
             raise
         if tracked.wish is Wish.ABANDON:
-            self._registration.hurry()
+            self._state.hurry()
 
     def _end_acquire(self, task: asyncio.Task[None]) -> None:
-        _read_failure(task)
+        read_failure(task)
         self._acquires.pop(task).set()
 
     def _require_session(self) -> None:
-        if self._lost.is_set():
+        if self._state.lost.is_set():
             raise self.loss()
-        if self._lost.is_given_back:
+        if self._state.lost.is_given_back:
             message = f"session {self._registration.session_id!r} was closed; open a new one"
             raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "released"})
 
     def loss(self) -> SessionLost:
         """Build the exception for the loss of the session."""
         session_id = self._registration.session_id
-        return SessionLost(f"session {session_id} is lost: {self._lost.reason}", metadata={"session_id": session_id})
+        return SessionLost(
+            f"session {session_id} is lost: {self._state.lost.reason}", metadata={"session_id": session_id}
+        )
 
     # -- Releases ------------------------------------------------------------------------------------------------------
 
     async def release(self, tracked: TrackedLease, timeout: float | None, *, keep_resource: bool) -> None:
         """Raises as `Session.release`."""
-        resumes = self._registration.resumes
-        tracked.wish = Wish.KEEP if keep_resource and resumes else Wish.HOLD
+        resumes = self._state.resumes
+        tracked.note(Event.KEEP_LEFT if keep_resource and resumes else Event.RELEASE_ASKED)
         if not keep_resource:
             with self._caller.connection.staying_open():
                 await self._registration.release(tracked, timeout, keep_resource=False)
@@ -123,13 +131,13 @@ class Holdings:
         patience_s = self._caller.within_s(timeout) if resumes and timeout is not None else None
         task = asyncio.create_task(self._send_keep(tracked, timeout))
         self._keeps[task] = tracked
-        task.add_done_callback(_read_failure)
+        task.add_done_callback(read_failure)
         task.add_done_callback(self._keeps.pop)
         try:
             await asyncio.wait([task], timeout=patience_s)
         finally:
             if not task.done():
-                tracked.wish = Wish.KEEP  # nobody else would send it again
+                tracked.note(Event.KEEP_LEFT)  # nobody else would send it again
         if task.cancelled():
             raise _not_kept([tracked])
         if not task.done():
@@ -154,13 +162,12 @@ class Holdings:
                 logger.warning("%r could not be kept: %s", tracked.lease.resource, error.message)
             raise
         finally:
-            if tracked.wish is Wish.KEEP:
-                tracked.wish = Wish.HOLD
+            tracked.note(Event.KEEP_ENDED)
 
     @on_client_thread
     async def leave(self, tracked: TrackedLease, error: BaseException | None, *, keep_resource: bool) -> None:
         """End a block whose body raised `error`, or completed."""
-        lease, resumes = tracked.lease, self._registration.resumes
+        lease, resumes = tracked.lease, self._state.resumes
         was_lost = lease.lost.is_set()
         keeps = keep_resource and error is None and not was_lost
         try:
@@ -180,13 +187,13 @@ class Holdings:
     async def _let_go(self, tracked: TrackedLease) -> None:
         """Release a block's lease without keep. If that fails, a heartbeat repeats it."""
         lease = tracked.lease
-        if tracked.wish is Wish.KEEP:  # the body has asked for a keep itself
+        if tracked.wish is Wish.KEEP or tracked in self._keeps.values():  # the body has asked for a keep itself
             return
         try:
-            if lease.state is LeaseState.ACTIVE and not (self._registration.is_over or lease.lost.is_given_back):
+            if lease.state is LeaseState.ACTIVE and not (self._state.is_over or lease.lost.is_given_back):
                 await self.release(tracked, None, keep_resource=False)
         finally:
-            tracked.wish = Wish.RELEASE
+            tracked.note(Event.RELEASE_LEFT)
 
     # -- Closing -------------------------------------------------------------------------------------------------------
 
@@ -256,12 +263,14 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         if is_forked() or (self._holdings.has_crashed and not self._keep_resource):
             return
         if self._caller.connection.is_open:
-            await self._holdings.leave(self._tracked, error, keep_resource=self._keep_resource)
+            leave = partial(self._holdings.leave, self._tracked, keep_resource=self._keep_resource)
+            if not self._caller.connection.sends_exit(leave, error):
+                await leave(error)
         elif error is None and not self._tracked.lease.lost.is_given_back:
             raise self._tracked.lease.loss()
 
 
-def _read_failure(task: asyncio.Task[None]) -> None:
+def read_failure(task: asyncio.Task[Any]) -> None:
     """Its caller may have stopped waiting, and asyncio would log a failure that nobody has read."""
     if not task.cancelled():
         task.exception()

@@ -6,7 +6,7 @@
 - A restore may have lost releases and keeps, and the session would renew those leases for ever. So it repeats them.
 - A heartbeat also finds the leases that others ended, and releases those that the program does not use.
 
-`Session` decides when heartbeats are due, and when to give up.
+`heartbeat` decides when heartbeats are due, and when to give up.
 """
 
 import asyncio
@@ -40,10 +40,11 @@ from garbagetruck.client.errors import (
     SessionNotFound,
     Unavailable,
 )
-from garbagetruck.client.lease import Deadline
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.session.leaked_leases import RELEASES_REMEMBERED_MAX, LeakedLeases, is_over
 from garbagetruck.client.session.recovery import NOT_ABOUT_THE_LEASE, SESSION_EXPIRED, Recovery
+from garbagetruck.client.session.state import SessionState
+from garbagetruck.client.session.stream import Stream
 from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2, session_pb2
 
@@ -60,26 +61,18 @@ logger = logger_of("registration")
 
 
 class Registration:
-    """The id, deadline and leases of one session. Use it only on the loop of its connection, except for `hurry`."""
+    """The cluster's side of one session. Use it only on the loop of its connection."""
 
-    def __init__(self, caller: Caller, leases: Leases, *, holder: str, ttl: float, resumes: bool) -> None:
+    def __init__(self, caller: Caller, leases: Leases, state: SessionState, *, holder: str) -> None:
         self._caller = caller
         self._calls = Sessions(caller)
         self._lease_calls = LeaseCalls(caller)
         self._leases = leases
+        self._state = state
         self.holder = holder
-        self._ttl = ttl
-        self.resumes = resumes
-        self.is_over = False
-        """The cluster has ended the session for good, or nothing renews it any more."""
-        self.tracked: dict[str, TrackedLease] = {}
-        """The leases that were not released, by their current ids."""
+        self.stream = Stream(caller, state)
         self.owed: list[Callable[[float], Awaitable[None]]] = []
         """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
-        self.deadline = Deadline(caller.world.boottime_ns, 0, is_final=not resumes)
-        """Shared by the session and all its leases."""
-        self.heartbeat_deadline = Deadline(caller.world.boottime_ns, 0)
-        """The deadline without acquires. They must not postpone heartbeats, which alone find leases that ended."""
         self._recovery = self._recovery_into("")
         self._complete_in = ("", UNKNOWN_INCARNATION)
         """The session id and the incarnation that last had every lease."""
@@ -103,25 +96,26 @@ class Registration:
 
     def call_s(self) -> float:
         """How long the next call of a heartbeat may take."""
-        return self.deadline.remaining_s or max(ATTEMPT_S_MIN, self._ttl * OVERDUE_CALL_SHARE)
-
-    def hurry(self) -> None:
-        """Make the next heartbeat due now."""
-        self.heartbeat_deadline.until_ns = 0
+        return self._state.deadline.remaining_s or max(ATTEMPT_S_MIN, self._state.ttl * OVERDUE_CALL_SHARE)
 
     # -- The session ---------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Raises as `Sessions.open`."""
-        answer = await self._calls.call_open(self.holder, self._ttl, None)
+        answer = await self._calls.call_open(self.holder, self._state.ttl, None)
         self._recovery = self._recovery_into(answer.message.session.id)
         self._complete_in = (self.session_id, incarnation_of_answer(answer.message))
-        self.deadline.extend(answer.first_sent_ns, answer.message.session.remaining_ms)
-        self.heartbeat_deadline.extend(answer.first_sent_ns, answer.message.session.remaining_ms)
+        self._state.note_renewal(answer.first_sent_ns, answer.message.session.remaining_ms)
+        self.stream.follow(self.session_id)
 
     def _recovery_into(self, session_id: str) -> Recovery:
         return Recovery(
-            self._caller, session_id, LeakedLeases(self._caller, session_id), self.resumes, self.call_s, self._take
+            self._caller,
+            session_id,
+            LeakedLeases(self._caller, session_id),
+            self._state.resumes,
+            self.call_s,
+            self._take,
         )
 
     async def renew(self, within_s: float) -> None:
@@ -131,8 +125,8 @@ class Registration:
         """
         async with self._lock:
             while True:
-                if self.deadline.is_final and not self.deadline.remaining_ns:
-                    self.deadline.freeze()
+                if self._state.deadline.is_final and not self._state.deadline.remaining_ns:
+                    self._state.deadline.freeze()
                 ended_before = self._changes_ended
                 try:
                     answer = await self._calls.call_renew(self.session_id, within_s)
@@ -142,16 +136,16 @@ class Registration:
                 incarnation = incarnation_of_answer(answer.message)
                 if self._is_complete(self.session_id, incarnation):
                     break
-                await self._recovery.recover(self.tracked.values())
+                await self._recovery.recover(self._state.tracked.values())
                 if incarnation.follows(self._complete_in[1]):
                     await self._repeat_releases()
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
-            self.deadline.extend(answer.sent_ns, answer.message.remaining_ms)
-            self.heartbeat_deadline.extend(answer.sent_ns, answer.message.remaining_ms)
+            self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
+            self.stream.follow(self.session_id)
             await self._tidy(answer.message, exact=self._changes_begun == ended_before)
 
     async def _repeat_releases(self) -> None:
-        """A lease that the restored cluster lacks, or has ended, is refused, which is as good."""
+        """The restored cluster refuses to release a lease that it lacks or has ended. That is harmless."""
         self._recovery.leaked.note_restore()
         for keeps in (True, False):
             for ids in batched([each for each, kept in self._released if kept is keeps], BATCH_ITEMS_MAX):
@@ -170,15 +164,17 @@ class Registration:
         return incarnation_of_refusal(error) == self._complete_in[1]  # long ago; its leases will say how they ended
 
     def _may_replace(self, error: SessionEnded | SessionNotFound) -> bool:
-        return self._was_restored(error) or (self.resumes and not self.is_over and self._has_expired(error))
+        return self._was_restored(error) or (
+            self._state.resumes and not self._state.is_over and self._has_expired(error)
+        )
 
     async def _replace(self, error: SessionEnded | SessionNotFound) -> None:
         """Open another session in place of the one that was refused, or raise that refusal."""
         if not self._may_replace(error):
             raise error
         if not self._was_restored(error):
-            self.deadline.doubt(0, 0)  # a machine that was paused may not have seen it pass
-        opened = await self._calls.call_open(self.holder, self._ttl, self.call_s(), replaces=self.session_id)
+            self._state.deadline.doubt(0, 0)  # a machine that was paused may not have seen it pass
+        opened = await self._calls.call_open(self.holder, self._state.ttl, self.call_s(), replaces=self.session_id)
         self._recovery = self._recovery_into(opened.message.session.id)
 
     async def _renew_replaced(self, session_id: str, error: SessionEnded | SessionNotFound, within_s: float) -> None:
@@ -189,9 +185,9 @@ class Registration:
             await self.renew(within_s)
 
     def _take(self, tracked: TrackedLease, message: lease_pb2.Lease) -> None:
-        self.tracked.pop(tracked.lease.id, None)
+        self._state.tracked.pop(tracked.lease.id, None)
         self._leases.register_anew(tracked.lease, message)
-        self.tracked[tracked.lease.id] = tracked
+        self._state.tracked[tracked.lease.id] = tracked
         self._unannounced += 1
 
     async def _note_complete(self, incarnation: Incarnation) -> None:
@@ -208,7 +204,7 @@ class Registration:
             self.session_id,
             text,
             count,
-            len(self.tracked),
+            len(self._state.tracked),
         )
         if is_anew:
             self._times_anew += 1
@@ -227,14 +223,14 @@ class Registration:
         Raises as `Sessions.close`.
         """
         waits = is_busy or bool(self._recovery.leaked)
-        waits |= any(each.in_block or each.wish is Wish.ABANDON for each in self.tracked.values())
+        waits |= any(each.in_block or each.wish is Wish.ABANDON for each in self._state.tracked.values())
         if waits and (self._caller.connection.feature_level or 0) < ITEM_FIELDS_LEVEL:
             return  # this cluster ignores `on_behalf`, so the session expires instead
         session_id = self.session_id
         try:
             await self._calls.close(session_id, on_behalf=waits)
         except (SessionEnded, SessionNotFound) as error:
-            if self.resumes and self._has_expired(error):
+            if self._state.resumes and self._has_expired(error):
                 return
             # Register the leases first, so that their resources are cleaned and not forgotten.
             await self._renew_replaced(session_id, error, within_s)
@@ -246,12 +242,12 @@ class Registration:
         """Whatever fails here is left to the next heartbeat."""
         if renewal.HasField("lease_count"):
             with suppress(GarbageTruckError, TimeoutError):
-                async with asyncio.timeout(self._ttl * FIND_ENDED_SHARE):
+                async with asyncio.timeout(self._state.ttl * FIND_ENDED_SHARE):
                     await self._find_ended(renewal.lease_count, exact=exact)
-        leaked, within_s = self._recovery.leaked, self._ttl * RELEASE_UNUSED_SHARE
-        for tracked in [each for each in self.tracked.values() if each.wish is Wish.ABANDON]:
+        leaked, within_s = self._recovery.leaked, self._state.ttl * RELEASE_UNUSED_SHARE
+        for tracked in [each for each in self._state.tracked.values() if each.wish is Wish.ABANDON]:
             leaked.lease_ids.append(tracked.lease.id)
-            del self.tracked[tracked.lease.id]
+            del self._state.tracked[tracked.lease.id]
         with suppress(GarbageTruckError, TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._release(self._unused(renewal.header.clock_ms), within_s)
@@ -277,7 +273,7 @@ class Registration:
         """
         active = [
             each
-            for each in self.tracked.values()
+            for each in self._state.tracked.values()
             if not (each.leaving or each.lease.lost.is_given_back or each.lease.lost.is_set())
         ]
         if exact and lease_count - len(active) == self._of_others:
@@ -293,10 +289,12 @@ class Registration:
 
         Those of a lost session stay as long as they would have without heartbeats: their holder may still keep them.
         """
-        if self.deadline.is_frozen and self._drop_at_ms is None:
-            self._drop_at_ms = clock_ms + round(self._ttl * 1_000)
+        if self._state.deadline.is_frozen and self._drop_at_ms is None:
+            self._drop_at_ms = clock_ms + round(self._state.ttl * 1_000)
         drops = self._drop_at_ms is None or clock_ms >= self._drop_at_ms
-        return [each for each in self.tracked.values() if each.wish is Wish.RELEASE or (drops and each.is_dropped)]
+        return [
+            each for each in self._state.tracked.values() if each.wish is Wish.RELEASE or (drops and each.is_dropped)
+        ]
 
     async def _release(self, unused: list[TrackedLease], within_s: float) -> None:
         for batch in batched(unused, BATCH_ITEMS_MAX):
@@ -311,7 +309,7 @@ class Registration:
     def _note_release(self, tracked: TrackedLease, *, kept: bool = False) -> None:
         self._released.append((tracked.lease.id, kept))
         self._leases.note_release(tracked.lease.id)
-        self.tracked.pop(tracked.lease.id, None)
+        self._state.tracked.pop(tracked.lease.id, None)
 
     # -- The program's calls -------------------------------------------------------------------------------------------
 
@@ -331,11 +329,13 @@ class Registration:
                 tracked.asked = replace(tracked.asked, cleanup=None)  # a restore may lose that keep, too
             tracked.incarnation = incarnation_of_answer(answer.message)
             is_complete = self._is_complete(session_id, tracked.incarnation)
-            tracked.lease = self._leases.attach(answer, self.deadline, renewed=is_complete)
-            self.tracked[tracked.lease.id] = tracked
+            tracked.lease = self._leases.attach(answer, self._state.deadline, renewed=is_complete)
+            self._state.tracked[tracked.lease.id] = tracked
             if not is_complete:
                 with suppress(GarbageTruckError):  # the next heartbeat does it, or says what is wrong
                     await self.renew(within_s)
+        self.stream.follow(self.session_id)
+        await self.stream.wait()
 
     async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Reply[Acquired]:
         """A caller that gave a request id may repeat the call, so its lease is not leaked."""
@@ -347,7 +347,9 @@ class Registration:
             item.unique_request_id = True
         with recovery.leaked.acquiring(own_id):
             answer = await self._lease_calls.acquire(item, timeout)
-        if self.resumes and (recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED):
+        if self._state.resumes and (
+            recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED
+        ):
             message = f"session {recovery.session_id} expired before the acquire was answered"
             if tracked.asked.unkeep:  # it was applied, so a refusal of its repetition would mislead
                 raise OutcomeUnknown(f"{message}, and the resource may be erased now", reason="OUTCOME_UNKNOWN")
@@ -365,7 +367,7 @@ class Registration:
                 await self._send_release(tracked, timeout, is_first=is_first, keep_resource=keep_resource)
         except (LeaseEnded, LeaseNotFound) as error:
             tracked.lease.lost.set(error.message)
-            self.tracked.pop(tracked.lease.id, None)
+            self._state.tracked.pop(tracked.lease.id, None)
             raise
         except Refused:
             tracked.leaving = False  # it is held as before, so a restored cluster has to know it, too
@@ -389,13 +391,13 @@ class Registration:
                     raise
 
     def _may_recover(self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_first: bool) -> bool:
-        if self.is_over or tracked.lease.lost.is_given_back:
+        if self._state.is_over or tracked.lease.lost.is_given_back:
             return False
         if isinstance(error, LeaseEnded):
-            return self.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
+            return self._state.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
         # An earlier release may have been applied, and the resource cleaned.
         may_be_held = is_first or tracked.wish is Wish.KEEP
-        return may_be_held and (self.resumes or incarnation_of_refusal(error).follows(tracked.incarnation))
+        return may_be_held and (self._state.resumes or incarnation_of_refusal(error).follows(tracked.incarnation))
 
     async def _recover(self, tracked: TrackedLease, within_s: float) -> None:
         lease_id, tracked.leaving = tracked.lease.id, False
@@ -405,7 +407,7 @@ class Registration:
                 if tracked.lease.id == lease_id:
                     await self._recovery.recover([tracked])
         except Refused as error:
-            if not self.resumes or isinstance(error, NOT_ABOUT_THE_LEASE):
+            if not self._state.resumes or isinstance(error, NOT_ABOUT_THE_LEASE):
                 raise
             raise Unavailable(f"{tracked.lease.resource!r} is not leased again yet: {error.message}") from error
         finally:

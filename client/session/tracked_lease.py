@@ -1,5 +1,6 @@
 """The leases of a session, each with what the program wants of it. This module makes no calls."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -21,6 +22,32 @@ class Wish(Enum):
     """Release it on behalf of its holder. Its acquire raised or was cancelled, so the program never got it."""
 
 
+class Event(Enum):
+    """What changes a wish."""
+
+    ACQUIRE_GIVEN_UP = auto()
+    """The acquire raised, or its caller has stopped waiting."""
+    RELEASE_ASKED = auto()
+    """The program releases or keeps it, waits for the answer, and decides what follows."""
+    RELEASE_LEFT = auto()
+    """A release without keep is left to the session."""
+    KEEP_LEFT = auto()
+    """A keep is left to the session: it resumes, or the caller has stopped waiting."""
+    KEEP_ENDED = auto()
+    """The keep was answered, or has failed for good."""
+
+
+HOLD, KEEP, RELEASE, ABANDON = Wish.HOLD, Wish.KEEP, Wish.RELEASE, Wish.ABANDON
+WISHES: Mapping[Event, Mapping[Wish, Wish]] = {
+    Event.ACQUIRE_GIVEN_UP: {HOLD: ABANDON, KEEP: ABANDON, RELEASE: ABANDON},
+    Event.RELEASE_ASKED: {KEEP: HOLD, RELEASE: HOLD, ABANDON: HOLD},
+    Event.RELEASE_LEFT: {HOLD: RELEASE, KEEP: RELEASE, ABANDON: RELEASE},
+    Event.KEEP_LEFT: {HOLD: KEEP, RELEASE: KEEP, ABANDON: KEEP},
+    Event.KEEP_ENDED: {KEEP: HOLD},
+}
+"""The wish after each event. One that a row lacks stays as it is."""
+
+
 @dataclass(slots=True, eq=False)
 class TrackedLease:
     """A lease of a session, from before its acquire until its release."""
@@ -30,12 +57,16 @@ class TrackedLease:
     in_block: bool = False
     """Its `with` block is open."""
     wish: Wish = Wish.HOLD
+    """Only `note` changes it."""
     leaving: bool = False
     """A release was sent, and may have been applied."""
     lease: Lease = field(init=False)
     """Set when the acquire is answered."""
     incarnation: Incarnation = UNKNOWN_INCARNATION
     """The latest one that is known to have the lease."""
+
+    def note(self, event: Event) -> None:
+        self.wish = WISHES[event].get(self.wish, self.wish)
 
     @property
     def is_protected(self) -> bool:

@@ -24,7 +24,8 @@ from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
 from garbagetruck.client.connection.caller import seconds
-from garbagetruck.client.connection.portal import is_forked
+from garbagetruck.client.connection.portal import CANNOT_WAIT
+from garbagetruck.client.connection.process import is_forked, may_wait
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
     GarbageTruckError,
@@ -229,6 +230,8 @@ class Temporary(ShortTracebacks, ABC):
     # -- The block -----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
+        if not may_wait():
+            raise RuntimeError(f"{CANNOT_WAIT}, and so cannot begin a block")
         _finish(self._enter(is_async=False))
         return self
 
@@ -276,13 +279,15 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _exit(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
-        try:
-            if was_open and self._leasing.caller.connection.is_open:
-                await self._run(self._leave(error))
-            elif was_open and self._block is not None:
-                await self._block.__aexit__(None, error, None)  # it sends nothing, and reports the loss
-        finally:
+        connection = self._leasing.caller.connection
+        if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
+            if was_open and self._block is not None:
+                await self._block.__aexit__(None, error, None)  # it sends nothing, and reports the loss
+        elif not self._is_async:
+            connection.leave_blocking(self._leave, error)
+        elif not connection.sends_exit(self._leave, error):
+            await connection.run(self._leave(error))
 
     async def _leave(self, error: BaseException | None) -> None:
         try:
@@ -293,8 +298,11 @@ class Temporary(ShortTracebacks, ABC):
             if self._ends_ticket and error is None and not (self.lease and self.lease.lost.is_set()):
                 await self._end_ticket()
         finally:
-            if self._block is not None:
-                await self._block.__aexit__(None, error, None)
+            try:
+                if self._block is not None:
+                    await self._block.__aexit__(None, error, None)
+            finally:
+                self._leasing.blocks.discard(self)
 
     async def _end_ticket(self) -> None:
         """The block has done its work, so a failure here is not its own."""

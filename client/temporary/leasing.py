@@ -6,19 +6,24 @@ Coroutines run on the client's thread.
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
+from copy import copy
+from functools import partial
+from typing import Any, TypeVar, cast
 
 from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.errors import FeatureNotBuilt, SessionEnded, SessionLost, SessionNotFound
+from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, SessionEnded, SessionLost, SessionNotFound
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
-from garbagetruck.client.session.holdings import Block
+from garbagetruck.client.session.holdings import Block, read_failure
 from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import temporary_pb2
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, FindOwnerResponse, Place
+
+T = TypeVar("T")
 
 FOLDERS_REMEMBERED_MAX = 1_024
 IDLE_SESSIONS_MAX = 4
@@ -40,9 +45,27 @@ class Leasing:
         """The answers of `find_folder`, by location and `for_folders`. Any thread may change it."""
         self._leases = leases
         self._sessions: dict[float, Session] = {}
-        self._opening = asyncio.Lock()
+        self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
+
+    async def _once(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Let blocks that begin together share one call, and its failure. Thousands would otherwise wait in line."""
+        closers = self.caller.connection.closers
+        if (task := self._under_way.get(key)) is None:
+            task = self._under_way[key] = asyncio.create_task(call())
+            closers.add(cancel := partial(_cancel, task))
+            task.add_done_callback(lambda _: closers.discard(cancel))
+            task.add_done_callback(lambda _: self._under_way.pop(key))
+            task.add_done_callback(read_failure)
+        await asyncio.wait([task])
+        if isinstance(error := task.exception(), GarbageTruckError):
+            raise copy(error) from error.__cause__
+        return cast("T", task.result())
 
     async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
+        key = (None if place is None else place.SerializeToString(), for_folders)
+        return await self._once(key, partial(self._find_folder, place, for_folders=for_folders))
+
+    async def _find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
         try:
             answer = await self.caller.read(
                 lambda stubs: stubs.temporary.FindFolder,
@@ -110,16 +133,15 @@ class Leasing:
                 return
 
     async def _session(self, ttl_s: float) -> Session:
-        if ttl_s not in self._sessions:
-            async with self._opening:
-                if ttl_s not in self._sessions:
-                    await self.close_idle(spared=IDLE_SESSIONS_MAX)
-                    usual = await self.caller.default_holder(None)
-                    holder = usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
-                    self._sessions[ttl_s] = await Session(
-                        self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True
-                    )
+        while ttl_s not in self._sessions:  # another TTL's session may have closed it as idle
+            await self._once(ttl_s, partial(self._open_session, ttl_s))
         return self._sessions[ttl_s]
+
+    async def _open_session(self, ttl_s: float) -> None:
+        await self.close_idle(spared=IDLE_SESSIONS_MAX)
+        usual = await self.caller.default_holder(None)
+        holder = usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
+        self._sessions[ttl_s] = await Session(self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True)
 
     async def close_idle(self, spared: int = 0) -> None:
         """Close the sessions without leases, except for the `spared` oldest."""
@@ -137,3 +159,8 @@ class Leasing:
     def is_busy(self) -> bool:
         """Whether a block is open, or a keep still has to reach the cluster. Any thread may ask."""
         return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())
+
+
+async def _cancel(task: asyncio.Task[Any]) -> None:
+    task.cancel()
+    await asyncio.wait([task])

@@ -26,7 +26,8 @@ from garbagetruck.base.hosts import HostError, ensure_host_id, host_id, machine_
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S, NS_PER_US
 from garbagetruck.client.connection import CallBackoff, Connection
 from garbagetruck.client.connection.caller import build_message
-from garbagetruck.client.connection.portal import NOT_CONNECTED, refuse_if_forked
+from garbagetruck.client.connection.portal import NOT_CONNECTED
+from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.client.errors import (
     FeatureNotEnabled,
     GarbageTruckError,

@@ -12,11 +12,11 @@ import threading
 from pathlib import Path
 
 import garbagetruck
-from garbagetruck.client.connection import portal
+from garbagetruck.client.connection import process
 
 SCENARIO, ENDPOINTS = sys.argv[1:]
 PATIENCE_S = 30
-portal.GRPC_STOP_S_MAX = PATIENCE_S  # on a busy machine gRPC's threads may end late
+process.GRPC_STOP_S_MAX = PATIENCE_S  # on a busy machine gRPC's threads may end late
 
 
 def connect_anew():
@@ -118,7 +118,7 @@ def beside_another_library():
         async with grpc.aio.insecure_channel(ENDPOINTS.split(",")[0]) as channel:
             await channel.channel_ready()
             in_multiprocessing("fork", connect_anew)
-            portal.GRPC_STOP_S_MAX = 0.1  # that channel's threads will not end
+            process.GRPC_STOP_S_MAX = 0.1  # that channel's threads will not end
             connect_anew()
             in_multiprocessing("fork", connect_anew)
 
@@ -133,8 +133,8 @@ def threads():
         names = {
             (each / "comm").read_bytes() for each in Path("/proc/self/task").iterdir() if int(each.name) not in ours
         }
-        print(any(portal.GRPC_POLLER in each.name for each in threading.enumerate()))
-    print(bool(names), [each for each in names if not each.startswith(portal.GRPC_THREAD_NAMES)])
+        print(any(process.GRPC_POLLER in each.name for each in threading.enumerate()))
+    print(bool(names), [each for each in names if not each.startswith(process.GRPC_THREAD_NAMES)])
 
 
 if __name__ == "__main__":

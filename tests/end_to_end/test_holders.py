@@ -21,7 +21,7 @@ from tests.unit.client.fake_cluster import FakeClock
 
 async def test_i1_blocked_event_loop_loses_no_lease(shared, monkeypatch):
     """The test moves the client's clock. test_client_contract.py has the long form, with a real TTL."""
-    monkeypatch.setattr("garbagetruck.client.session.CLOCK_CHECK_S_MAX", 0.01)
+    monkeypatch.setattr("garbagetruck.client.session.heartbeat.CLOCK_CHECK_S_MAX", 0.01)
     clock = FakeClock()
     async with (
         garbagetruck.connect(shared.endpoints, timeout=30.0, world=replace(real_world(), boottime_ns=clock)) as truck,

@@ -114,8 +114,8 @@ class Channel:
 
         return call
 
-    def unary_stream(self, *_: object, **__: object) -> None:
-        """Programs use no streams."""
+    def unary_stream(self, *_: object, **__: object) -> Callable[..., "RefusedStream"]:
+        return lambda *_, **__: RefusedStream()
 
     stream_stream = unary_stream
 
@@ -173,6 +173,16 @@ class Channel:
         if isinstance(result := answer.result(), aio.AioRpcError):
             raise result
         return result, context.trailers
+
+
+class RefusedStream:
+    """Sessions have only their heartbeats here, as behind a proxy that carries no streams."""
+
+    def __aiter__(self) -> NoReturn:
+        raise _error(grpc.StatusCode.UNIMPLEMENTED, "no streams")
+
+    def cancel(self) -> None:
+        pass
 
 
 @dataclass(slots=True)

@@ -55,7 +55,7 @@ def test_advance_works_under_freezegun(cluster, moment):
 
 def test_heartbeats_continue_under_freezegun(cluster):
     with freezegun.freeze_time("2012-01-14"), garbagetruck.connect_sync() as truck, truck.session(ttl="3s") as session:
-        deadline = session.wrapped._registration.deadline
+        deadline = session.wrapped._state.deadline
         first_ns = deadline.until_ns
         while deadline.until_ns == first_ns:
             truck.status()

@@ -13,7 +13,7 @@ from tests.unit.client.restorable import TTL_S, Cluster
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """A jump of this clock is like a suspend, which a heartbeat would notice only after a second."""
-    monkeypatch.setattr("garbagetruck.client.session.CLOCK_CHECK_S_MAX", 0.01)
+    monkeypatch.setattr("garbagetruck.client.session.heartbeat.CLOCK_CHECK_S_MAX", 0.01)
     return FakeClock()
 
 
@@ -39,7 +39,7 @@ async def node(_idle_time) -> AsyncIterator[Node]:
 @pytest.fixture
 async def scene(clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setattr("garbagetruck.client.connection.CallBackoff.next_delay_s", lambda _, asked_s: asked_s or 0.01)
-    monkeypatch.setattr("garbagetruck.client.session.RETRY_SHARE_MAX", 0.0002)
+    monkeypatch.setattr("garbagetruck.client.session.heartbeat.RETRY_SHARE_MAX", 0.0002)
     monkeypatch.setattr("garbagetruck.client.session.holdings.KEEP_RETRY_S_MAX", 0.01)
     async with scene_of(clock) as built:
         yield built

@@ -1,7 +1,6 @@
 """A session's acquire that raises or is cancelled leaves no lease (I4), and hurries no cleanup (I15)."""
 
 import asyncio
-from concurrent.futures import Future
 
 import grpc
 import pytest
@@ -88,14 +87,13 @@ async def test_i4_acquire_applied_late_is_released(scene, monkeypatch, count):
 
 @pytest.mark.parametrize("as_block", [False, True])
 async def test_i4_interrupted_sync_acquire_leaves_no_lease(scene, monkeypatch, as_block):
-    class Interrupted(Future):
-        def result(self, timeout=None):
-            super().result(timeout)
-            raise KeyboardInterrupt
+    def interrupted(ended, _thread):
+        ended.acquire()
+        raise KeyboardInterrupt
 
     def program(session):
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr("garbagetruck.client.connection.portal.Future", Interrupted)
+            patch.setattr("garbagetruck.client.connection.portal._wait_for", interrupted)
             session.lease("a").__enter__() if as_block else session.acquire("a")
 
     with connect_sync(f"127.0.0.1:{scene.api.port}", timeout=30) as truck:
