@@ -6,26 +6,43 @@ Coroutines run on the client's thread.
 
 import asyncio
 import socket
-from collections.abc import Callable, Coroutine, Hashable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from contextlib import nullcontext, suppress
 from copy import copy
 from functools import partial
 from typing import Any, TypeVar, cast
 
 from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.client.calls.leases import Leases
+from garbagetruck.client.connection import Reply
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, SessionEnded, SessionLost, SessionNotFound
+from garbagetruck.client.errors import (
+    FeatureNotBuilt,
+    GarbageTruckError,
+    Refused,
+    SessionEnded,
+    SessionLost,
+    SessionNotFound,
+    Unavailable,
+)
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import Block, read_failure
 from garbagetruck.client.world import user_at_host
-from garbagetruck.v1 import temporary_pb2
-from garbagetruck.v1.temporary_pb2 import FindFolderResponse, FindOwnerResponse, Place
+from garbagetruck.v1.temporary_pb2 import (
+    EndTicketRequest,
+    FindFolderRequest,
+    FindFolderResponse,
+    FindOwnerRequest,
+    FindOwnerResponse,
+    HandOverRequest,
+    Place,
+)
 
 T = TypeVar("T")
 
 FOLDERS_REMEMBERED_MAX = 1_024
+CALLS_AT_ONCE_MAX = 64
 IDLE_SESSIONS_MAX = 4
 """Each TTL has a session of its own. Beyond this many, those without leases are closed."""
 CLOSE_S_MAX = 1.0
@@ -46,6 +63,8 @@ class Leasing:
         self._leases = leases
         self._sessions: dict[float, Session] = {}
         self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
+        self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._answered_s = 0.0
 
     async def _once(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Let blocks that begin together share one call, and its failure. Thousands would otherwise wait in line."""
@@ -61,22 +80,34 @@ class Leasing:
             raise copy(error) from error.__cause__
         return cast("T", task.result())
 
-    async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
-        key = (None if place is None else place.SerializeToString(), for_folders)
-        return await self._once(key, partial(self._find_folder, place, for_folders=for_folders))
+    async def _in_turn(self, call: Callable[[], Awaitable[Reply[T]]], timeout: float | None = None) -> T:
+        """Make a call of TemporaryService. Thousands at once would all time out, and take the heartbeats along.
 
-    async def _find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
-        try:
-            answer = await self.caller.read(
-                lambda stubs: stubs.temporary.FindFolder,
-                None,
-                temporary_pb2.FindFolderRequest,
-                place=place,
-                for_folders=for_folders,
-            )
-        except FeatureNotBuilt as error:
-            raise FeatureNotBuilt(TOO_OLD, reason=error.reason) from None
+        The wait for a turn does not count while the calls ahead are answered. One with a `timeout` goes at once.
+        """
+        loop = asyncio.get_running_loop()
+        began_s, waits = loop.time(), timeout is None and self._turns.locked()
+        async with self._turns if timeout is None else nullcontext():
+            if waits and loop.time() - max(began_s, self._answered_s) > self.caller.timeout_s / 2:
+                raise Unavailable("the calls ahead of this one got no answer, so it was not sent")
+            try:
+                answer = await call()
+            except Refused as error:
+                self._answered_s = loop.time()
+                if isinstance(error, FeatureNotBuilt):
+                    raise FeatureNotBuilt(TOO_OLD, reason=error.reason) from None
+                raise
+            self._answered_s = loop.time()
         return answer.message
+
+    async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
+        def call() -> Awaitable[Reply[FindFolderResponse]]:
+            return self.caller.read(
+                lambda stubs: stubs.temporary.FindFolder, None, FindFolderRequest, place=place, for_folders=for_folders
+            )
+
+        key = (None if place is None else place.SerializeToString(), for_folders)
+        return await self._once(key, partial(self._in_turn, call))
 
     def remember(self, location: str, folder: FindFolderResponse, *, for_folders: bool) -> None:
         if len(self.folders) >= FOLDERS_REMEMBERED_MAX:
@@ -84,35 +115,35 @@ class Leasing:
         self.folders[location, for_folders] = folder
 
     async def find_owner(self, place: Place | None, ticket: str) -> FindOwnerResponse:
-        try:
-            answer = await self.caller.read(
-                lambda stubs: stubs.temporary.FindOwner,
-                None,
-                temporary_pb2.FindOwnerRequest,
-                place=place,
-                ticket=ticket,
+        return await self._in_turn(
+            lambda: self.caller.read(
+                lambda stubs: stubs.temporary.FindOwner, None, FindOwnerRequest, place=place, ticket=ticket
             )
-        except FeatureNotBuilt as error:
-            raise FeatureNotBuilt(TOO_OLD, reason=error.reason) from None
-        return answer.message
+        )
 
     async def hand_over(self, place: Place, ticket: str, generation: int, ttl_ms: int, timeout: float | None) -> str:
         """`ticket`: the one by which the caller has the thing, if any."""
-        answer = await self.caller.mutate(
-            lambda stubs: stubs.temporary.HandOver,
+        answer = await self._in_turn(
+            lambda: self.caller.mutate(
+                lambda stubs: stubs.temporary.HandOver,
+                timeout,
+                HandOverRequest,
+                place=None if ticket else place,
+                ticket=ticket,
+                generation=generation,
+                secret=self.caller.world.new_secret(SECRET_BYTES),
+                ttl_ms=ttl_ms,
+            ),
             timeout,
-            temporary_pb2.HandOverRequest,
-            place=None if ticket else place,
-            ticket=ticket,
-            generation=generation,
-            secret=self.caller.world.new_secret(SECRET_BYTES),
-            ttl_ms=ttl_ms,
         )
-        return answer.message.ticket
+        return answer.ticket
 
     async def end_ticket(self, ticket: str, timeout: float | None = None) -> None:
-        await self.caller.mutate(
-            lambda stubs: stubs.temporary.EndTicket, timeout, temporary_pb2.EndTicketRequest, ticket=ticket
+        await self._in_turn(
+            lambda: self.caller.mutate(
+                lambda stubs: stubs.temporary.EndTicket, timeout, EndTicketRequest, ticket=ticket
+            ),
+            timeout,
         )
 
     # -- Sessions ------------------------------------------------------------------------------------------------------
