@@ -1,0 +1,104 @@
+"""A session with `resume` keeps one stream open, and works as before without it."""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+
+from garbagetruck.client import connect
+from garbagetruck.client.connection import endpoints
+from garbagetruck.cluster.api import server
+from garbagetruck.cluster.api.call import ApiLimits
+from tests.support.waiting import eventually
+from tests.unit.api.callers import grant, token
+from tests.unit.api.stand import closed, stand
+from tests.unit.client.fake_cluster import world
+from tests.unit.client.outages import TTL_S, scene_of, thing
+
+
+def streams(api):
+    return api.backend.session_streams
+
+
+def attempts(api):
+    return sum(each.endswith("/AttachSession") for each in api.tally.started)
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    monkeypatch.setattr("garbagetruck.cluster.api.session_stream.QUIET_S_MIN", 0.05)
+    monkeypatch.setattr("garbagetruck.client.session.stream.OPEN_S_MAX", 30.0)
+
+
+async def test_i15_stream_counts_before_the_body_begins(scene):
+    async with scene.session(resume=True) as session, session.lease(**thing("a")):
+        assert [each.by_stream for each in scene.gateway.submitted if hasattr(each, "by_stream")] == [True]
+        await scene.live(session, 2)
+        assert (len(streams(scene.api)), attempts(scene.api)) == (1, 1)
+    await eventually(lambda: not streams(scene.api))
+
+
+@pytest.mark.parametrize(("level", "resume"), [(9, True), (10, False)])
+async def test_no_stream_without_resume_or_on_an_older_cluster(clock, level, resume):
+    async with scene_of(clock, level=level) as scene, scene.session(resume=resume) as session:
+        await session.acquire(**thing("a"))
+        assert not attempts(scene.api)
+
+
+async def test_stream_follows_a_replaced_session(scene):
+    async with scene.session(resume=True) as session:
+        [first] = await eventually(lambda: set(streams(scene.api)))
+        scene.pass_in_cluster(TTL_S + 1)
+        await session.acquire(**thing("a"))
+        assert [each.session_ids for each in scene.gateway.submitted if getattr(each, "by_stream", False)][-1] == (
+            session.id,
+        )
+        await eventually(lambda: len(streams(scene.api)) == 1 and first not in streams(scene.api))
+
+
+async def test_broken_stream_is_opened_again_at_once(scene, monkeypatch):
+    monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
+    async with scene.session(resume=True) as session:
+        await session.acquire(**thing("a"))
+        with monkeypatch.context() as patch:
+            patch.setattr(scene.machine, "stream_due_in_ms", lambda *_: None)
+            await eventually(lambda: scene.calls("AttachSession"))
+        await eventually(lambda: attempts(scene.api) > 1 and streams(scene.api))
+
+
+async def test_stream_follows_a_new_token(tmp_path, clock):
+    (path := tmp_path / "token").write_text(token("old"))
+    access = closed(tmp_path, grant("old", "client", holders=["h"]) + grant("new", "client", holders=["h"]))
+    async with (
+        stand(access=access) as api,
+        connect(f"127.0.0.1:{api.port}", world=world(clock), token=path) as truck,
+        truck.session(holder="h", ttl=TTL_S, resume=True) as session,
+    ):
+        await session.acquire("a")
+        path.write_text(token("new"))
+        clock.advance(2)
+        await session.acquire("b")
+        await eventually(lambda: [each.rights.grant.name for each in streams(api)] == ["new"])
+
+
+async def test_refused_stream_is_rarely_tried_again(clock, monkeypatch):
+    monkeypatch.setattr("garbagetruck.client.session.stream.RETRY_S_MIN", 30.0)
+    async with (
+        stand(ApiLimits(streams_max=0)) as api,
+        connect(f"127.0.0.1:{api.port}", world=world(clock)) as truck,
+        truck.session(ttl=TTL_S, resume=True) as session,
+    ):
+        for name in "abc":
+            await session.acquire(name)
+        assert attempts(api) == 1
+
+
+async def test_streams_leave_room_for_heartbeats(clock, monkeypatch):
+    """The node allows three calls on a connection, as a proxy allows a hundred."""
+    monkeypatch.setattr(endpoints, "STREAMS_PER_CHANNEL_MAX", 2)
+    monkeypatch.setitem(server.OPTIONS, "grpc.max_concurrent_streams", 3)
+    async with scene_of(clock) as scene, AsyncExitStack() as stack, asyncio.timeout(20):
+        for number in range(7):
+            session = await stack.enter_async_context(scene.session(resume=True))
+            await session.acquire(str(number))
+        assert len(streams(scene.api)) == 7
