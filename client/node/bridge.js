@@ -47,21 +47,28 @@ class Thread {
   leases = new WeakIndex();
   /** The promises that a close waits for: of workers, and of the sessions that are closing. */
   closings = new Set();
-  /** The keys of the background sessions. */
+  /** Why the thread has ended, if it has. */
+  stopped = "";
+  /** The keys of the sessions and leases that do not keep the process alive. */
   #background = new Set();
   #thread;
   #port;
   #pending = new Map();
   #numbers = 0;
-  #stopped = "";
   #lastWarning;
 
   constructor() {
     const { port1, port2: port } = new MessageChannel();
-    this.#port = port1.on("message", (message) => this.#receive(message));
     // The program's own flags, such as --input-type, do not suit the thread.
     const options = { workerData: { port }, transferList: [port], execArgv: [] };
-    this.#thread = new NodeThread(path.join(__dirname, "thread.js"), options);
+    try {
+      this.#thread = new NodeThread(path.join(__dirname, "thread.js"), options);
+    } catch (error) {
+      throw new GarbageTruckError("unavailable", `the client's thread cannot start: ${error.message} (${error.code})`);
+    }
+    this.#port = port1.on("message", (message) => this.#receive(message));
+    this.#port.on("close", () => this.#thread.ref()); // the process must live until the callers have their errors
+    this.#thread.on("exit", (code) => this.stop(`the client's thread ended with code ${code}`));
     this.#thread.on("error", (error) => this.stop(`the client's thread failed: ${error.message}`)).unref();
   }
 
@@ -73,11 +80,16 @@ class Thread {
     if (!toCloseAtExit.size) process.on("exit", closeAtExit);
     toCloseAtExit.add(this);
     this.#background.add(key);
+    this.#unrefIfIdle();
   }
 
   forget(key) {
     this.states.delete(key);
     this.#background.delete(key);
+  }
+
+  #unrefIfIdle() {
+    if (!this.#pending.size && this.states.size === this.#background.size && !this.stopped) this.#port.unref();
   }
 
   /** Close the background sessions without leases. It blocks, because the event loop has ended. */
@@ -90,7 +102,7 @@ class Thread {
 
   /** `adopt` takes the result at once, so that no later message about it is missed. */
   async run(command, parameters = [], adopt = (result) => result) {
-    if (this.#stopped) throw new GarbageTruckError("unavailable", this.#stopped);
+    if (this.stopped) throw new GarbageTruckError("unavailable", this.stopped);
     const number = this.newKey();
     this.#port.postMessage({ number, command, parameters });
     this.#port.ref();
@@ -120,7 +132,7 @@ class Thread {
   }
 
   async stop(why) {
-    this.#stopped ||= why;
+    this.stopped ||= why;
     if (toCloseAtExit.delete(this) && !toCloseAtExit.size) process.off("exit", closeAtExit);
     for (const { reject } of this.#pending.values()) reject(new GarbageTruckError("outcome-unknown", why));
     this.#pending.clear();
@@ -137,7 +149,7 @@ class Thread {
     (this.states.get(key) ?? this.workers.get(key))?.update(change);
     if (warning && warning !== this.#lastWarning) emitWarning(warning);
     this.#lastWarning = warning ?? this.#lastWarning;
-    if (!this.#pending.size && this.states.size === this.#background.size && !this.#stopped) this.#port.unref();
+    this.#unrefIfIdle();
   }
 }
 

@@ -1,4 +1,6 @@
 // The connection of the client's thread, and the calls that need more than sending.
+//
+// - The program's calls take turns, so that thousands at once neither time out nor delay a heartbeat.
 "use strict";
 
 const os = require("node:os");
@@ -7,25 +9,52 @@ const { port } = require("node:worker_threads").workerData;
 const { methodOf, recordOf, requestOf } = require("./api");
 const { Connection, errorOf, finalError, retryDelayMs } = require("./connection");
 const { GarbageTruckError, isDenied } = require("./error");
+const { shared } = require("./sharing");
 const { quotedInAscii } = require("./text");
 
 const ITEM_FIELDS_LEVEL = 7; // older nodes silently ignore `existing` and `cleanups`
 const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean at once
 const BATCH_ITEMS_MAX = 1000;
+const TURNS_MAX = 128; // further calls wait
 
+const waiting = [];
+let turns = 0;
+let answeredAt = -Infinity;
+let timeoutMsDefault;
 let connection;
 let hasCredentials;
 let holder;
 
 const tell = (message) => port.postMessage(message);
 const warn = (warning) => tell({ warning });
-const call = (...parameters) => connection.call(...parameters);
 const stream = (...parameters) => connection.stream(...parameters);
 const knowsOnBehalf = () => connection.featureLevel >= ON_BEHALF_LEVEL;
 
 function connect(options) {
   connection = new Connection(options, warn);
   hasCredentials = Boolean(options.token || options.tokenFile || options.tls);
+  timeoutMsDefault = options.timeoutMs;
+}
+
+/** A renewal never waits, nor does a call with a timeout of its own. Waiting counts only while no call is answered. */
+async function call(name, fields, timeoutMs, how) {
+  if (timeoutMs !== undefined || name === "LeaseService.Renew") return connection.call(name, fields, timeoutMs, how);
+  const [askedAt, waits] = [performance.now(), turns === TURNS_MAX];
+  if (waits) await new Promise((resolve) => waiting.push(resolve));
+  else turns++;
+  try {
+    const leftMs = timeoutMsDefault - (waits ? performance.now() - Math.max(askedAt, answeredAt) : 0);
+    if (waits && leftMs <= 0) throw new GarbageTruckError("unavailable", "the calls before this one got no answer");
+    const answer = await connection.call(name, fields, leftMs);
+    answeredAt = performance.now();
+    return answer;
+  } catch (error) {
+    if (error.kind === "refused") answeredAt = performance.now();
+    throw error;
+  } finally {
+    if (waiting.length) waiting.shift()();
+    else turns--;
+  }
 }
 
 function* chunks(items, size = BATCH_ITEMS_MAX) {
@@ -41,7 +70,7 @@ function userName() {
 }
 
 /** `user@host`, or under a grant a name that it allows. */
-async function defaultHolder() {
+const defaultHolder = shared(async () => {
   if (holder) return holder;
   const name = `${userName()}@${os.hostname()}`;
   try {
@@ -51,7 +80,7 @@ async function defaultHolder() {
     if (!isDenied(error)) throw error; // the caller's own call is still sent: its refusal is a sign of life
   }
   return holder ?? name;
-}
+});
 
 /** All processes of a host share it, so that the crash of one service does not look like a fleet that is cut off. */
 async function temporaryHolder() {

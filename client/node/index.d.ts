@@ -22,7 +22,10 @@ export const takeOver: TemporaryCalls["takeOver"];
 export function hostId(root: string): string;
 
 export interface CallOptions {
-  /** For all attempts of a call together. Default 5000. */
+  /**
+   * For all attempts of a call together. Default 5000. Without one of its own, a call may first wait for its turn
+   * among very many, as long as the cluster answers those.
+   */
   timeoutMs?: number;
 }
 
@@ -154,6 +157,12 @@ export interface BlockOptions {
   /** How long this process may be silent before it counts as dead. Default 10000. */
   ttlMs?: number;
   labels?: Record<string, string>;
+  /**
+   * When it is aborted, the call rejects at once with its reason, a `takeOver` leaves its ticket open, and a body that
+   * has not begun never runs. A body that has begun stays protected and may still keep, but does not keep the process
+   * alive. Its block ends when it returns, or when the garbage collector finds that it can never go on.
+   */
+  signal?: AbortSignal;
 }
 
 export interface NewOptions extends BlockOptions {

@@ -157,31 +157,27 @@ async function connect(endpoints, options) {
 
 // -- The module's own client ------------------------------------------------------------------------------------------
 
-/** By the values of the variables: `{ started, blocks }`. An outdated client stays while it has blocks or keeps. */
+/** By the variables' values: `{ started, leasing, calls }`. An outdated client stays while it has calls or blocks. */
 const clients = new Map();
 
 async function withOwnClient(work) {
   const key = JSON.stringify(VARIABLES.map((name) => process.env[`GARBAGETRUCK_${name}`]));
-  if (!clients.has(key)) {
-    for (const [outdated, { started, blocks }] of clients) {
-      if (!blocks && clients.delete(outdated)) started.then(closeAfterKeeps).catch(() => {});
+  if (!clients.has(key) || clients.get(key).leasing?.thread.stopped) {
+    for (const [outdated, { leasing, calls }] of clients) {
+      if (!calls && leasing?.isIdle && clients.delete(outdated)) new Truck(leasing.thread).close().catch(() => {});
     }
-    const started = start(settingsOf()).then((thread) => new Leasing(thread));
+    const started = start(settingsOf()).then((thread) => (client.leasing = new Leasing(thread)));
+    const client = { started, calls: 0 };
     started.catch(() => clients.delete(key));
-    clients.set(key, { started, blocks: 0 });
+    clients.set(key, client);
   }
   const client = clients.get(key);
-  client.blocks++;
+  client.calls++;
   try {
     return await work(await client.started);
   } finally {
-    client.blocks--;
+    client.calls--;
   }
-}
-
-async function closeAfterKeeps({ thread }) {
-  await Promise.allSettled(thread.closings);
-  await new Truck(thread).close();
 }
 
 const { tempDir, tempFile, use, takeOver } = temporaryCalls(withOwnClient);

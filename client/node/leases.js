@@ -223,9 +223,16 @@ class Session extends Held {
 function openSession(thread, { holder, ttlMs = SESSION_TTL_MS_DEFAULT, resume = false, isBackground }) {
   const key = thread.newKey();
   return thread.run("open", [key, { holder, ttlMs }, resume], (known) => {
-    if (isBackground) thread.addBackground(key);
-    return new Session(thread, { ...known, key, resume });
+    const session = new Session(thread, { ...known, key, resume });
+    if (isBackground) letProcessEnd(session);
+    return session;
   });
+}
+
+/** The session or lease goes on, but it does not keep the process alive any more. */
+function letProcessEnd(held) {
+  const { thread, key, ended } = states.get(held);
+  if (!ended) thread.addBackground(key);
 }
 
 /** An aborted acquire rejects at once. Its call goes on, and the lease that nobody waits for is discarded. */
@@ -314,5 +321,6 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
-  acquireIn, acquireRequest, asyncDispose, beatNow, generationOf, idOf, leave, openSession, release, renew,
+  acquireIn, acquireRequest, asyncDispose, beatNow, generationOf, idOf, leave, letProcessEnd, openSession, release,
+  renew,
 };

@@ -8,6 +8,7 @@ const { randomInt } = require("node:crypto");
 const { GarbageTruckError, invalid, isGone, isOver } = require("./error");
 const { acquireIn, leave, openSession } = require("./leases");
 const places = require("./places");
+const { shared } = require("./sharing");
 const { emitWarning } = require("./text");
 
 const FOLDERS_REMEMBERED_MAX = 1024;
@@ -23,13 +24,24 @@ const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[ra
 
 /** Its methods note in a `block` the `lease` that they take for it, also if they fail afterwards. */
 class Leasing {
-  /** The answers of FindFolder. */
+  /** The answers of FindFolder, each with the place that was `asked` for. */
   #folders = new Map();
+  #findFolder = shared(async (key, location, forFolders) => {
+    const asked = location ? await places.placeOf(location) : undefined;
+    const folder = { ...(await this.call("FindFolder", { place: asked, forFolders })), asked };
+    if (this.#folders.size >= FOLDERS_REMEMBERED_MAX) this.#folders.clear();
+    return this.#folders.set(key, folder).get(key);
+  });
   /** By TTL: `{ opened, blocks }`, the promise of a session and the blocks that use it. */
   #sessions = new Map();
 
   constructor(thread) {
     this.thread = thread;
+  }
+
+  /** A block outlasts its call if that was aborted, or if its keep is still under way. */
+  get isIdle() {
+    return [...this.#sessions.values()].every(({ blocks }) => !blocks.size);
   }
 
   async call(method, request, timeoutMs) {
@@ -45,22 +57,18 @@ class Leasing {
   async make(block, dir, how) {
     const location = dir ? await places.resolved(dir, "dir") : "";
     const key = `${how.isFolder} ${location}`;
+    const known = this.#folders.get(key);
     try {
-      if (this.#folders.has(key)) return await this.#makeIn(block, this.#folders.get(key), undefined, how);
+      if (known) return await this.#makeIn(block, known, how);
     } catch (error) {
       if (!REFUSES_FOLDER.test(error.reason)) throw error;
-      this.#folders.delete(key); // a new answer may differ, or say why
+      if (this.#folders.get(key) === known) this.#folders.delete(key); // a new answer may differ, or say why
     }
-    const asked = location ? await places.placeOf(location) : undefined;
-    const folder = await this.call("FindFolder", { place: asked, forFolders: how.isFolder });
-    const place = await this.#makeIn(block, folder, asked, how);
-    if (this.#folders.size >= FOLDERS_REMEMBERED_MAX) this.#folders.clear();
-    this.#folders.set(key, folder);
-    return place;
+    return this.#makeIn(block, this.#folders.get(key) ?? (await this.#findFolder(key, location, how.isFolder)), how);
   }
 
-  async #makeIn(block, folder, asked, { prefix = "", suffix = "", mode, isFolder }) {
-    const { cleanup, nameParameter, resourcePrefix, choices } = folder;
+  async #makeIn(block, folder, { prefix = "", suffix = "", mode, isFolder }) {
+    const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
     const problem = (await places.sightProblem(folder.place, asked)) || (await places.cleanerProblem(folder, isFolder));
     if (problem) throw invalid("dir", `${problem}; your roots are: ${choices}`);
     const name = prefix + drawName() + suffix + (nameParameter === "prefix" ? "/" : "");

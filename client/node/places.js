@@ -8,6 +8,7 @@ const path = require("node:path");
 const { fileURLToPath } = require("node:url");
 const { invalid } = require("./error");
 const { HOST_FILE } = require("./host");
+const { shared } = require("./sharing");
 
 const ID_FILE = ".garbagetruck-fence-id";
 const HANDLER_FILE = ".garbagetruck-handler";
@@ -59,10 +60,13 @@ async function placeOf(location) {
   return { root: "", path: location };
 }
 
-async function mark(root, name) {
+const mark = (root, name) => readMark(path.join(root, name));
+
+/** Thousands of blocks that each opened the file would use up the process's descriptors. */
+const readMark = shared(async (name) => {
   let file;
   try {
-    file = await fs.open(path.join(root, name), fs.constants.O_RDONLY | fs.constants.O_NONBLOCK);
+    file = await fs.open(name, fs.constants.O_RDONLY | fs.constants.O_NONBLOCK);
     const { buffer, bytesRead } = await file.read(Buffer.alloc(MARK_BYTES_MAX));
     return buffer.toString("utf8", 0, bytesRead).trim();
   } catch {
@@ -70,7 +74,7 @@ async function mark(root, name) {
   } finally {
     await file?.close();
   }
-}
+});
 
 /** The nodes look into buckets. */
 async function isMissing(place) {

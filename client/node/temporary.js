@@ -3,14 +3,16 @@
 // - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
 // - A ticket ends only with a block that completed, and before that block's lease.
 // - A block waits for the calls that its body began, and fails with one whose failure the program never looked at.
+// - An abort rejects the call at once. The protection lasts until the body has ended, or can never go on (I15).
 "use strict";
 
 const { randomBytes } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
-const { CALL, COUNT, DURATION, FUNCTION, TEXT, TEXTS, check, checkOptions, isRecord, msOf } = require("./arguments");
+const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
+const { check, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone } = require("./error");
-const { SESSION_TTL_MS_DEFAULT, beatNow, generationOf } = require("./leases");
+const { SESSION_TTL_MS_DEFAULT, beatNow, generationOf, letProcessEnd } = require("./leases");
 const { BUCKET_SCHEME, isInBucket, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
@@ -22,7 +24,7 @@ const MODE = ["permissions such as 0o640", (value) => COUNT[1](value) && value <
 const LOCATION = ["a path, or a URL such as s3://bucket/tmp/", (value) => TEXT[1](value) && /^[^\0]+$/.test(value)];
 const TICKET = ["the text that `await handOver(ttl)` gave", (value) => TEXT[1](value) && value.trim()];
 const BODY = ["a function, as in `await tempDir(async (work) => …)`", FUNCTION[1]];
-const TERMS = { graceMs: DURATION, ttlMs: DURATION, labels: TEXTS };
+const TERMS = { graceMs: DURATION, ttlMs: DURATION, labels: TEXTS, signal: SIGNAL };
 const NEW = { ...TERMS, prefix: AFFIX, suffix: AFFIX, mode: MODE };
 
 /** A promise that knows whether the program has looked at it. `await` calls `then` of such a subclass. */
@@ -41,8 +43,11 @@ class Watched extends Promise {
   }
 }
 
-/** One run of a body. `Leasing` sets `lease` and `isPart`. */
+/** One run of a body. `Leasing` sets `lease` and `isPart`. It refers to neither the body nor the signal. */
 class Block {
+  /** Ends an aborted block when its `#run` is collected, because nothing is left that could wake its body. */
+  static #aborted = new FinalizationRegistry((block) => block.#end().catch(() => {}));
+
   lease = null;
   isPart = false;
   place;
@@ -58,13 +63,29 @@ class Block {
   }
 
   /** `begin` protects the thing, and returns its place. */
-  async run(begin, body) {
+  run(begin, body, signal) {
+    return new Promise((resolve, reject) => this.#run(begin, body, signal, reject).then(resolve, reject));
+  }
+
+  async #run(begin, body, signal, rejectEarly) {
+    const abort = () => {
+      rejectEarly(signal.reason);
+      if (this.lease) letProcessEnd(this.lease);
+      Block.#aborted.register(abort, this, this); // from now on, only this call refers to `abort`
+    };
     let result;
+    signal?.throwIfAborted();
+    signal?.addEventListener("abort", abort, { once: true });
     try {
-      this.place = await begin(this.#leasing, this);
-      this.lease?.signal.throwIfAborted();
-      result = await this.#runBody(body);
-      this.lease?.signal.throwIfAborted();
+      try {
+        this.place = await begin(this.#leasing, this);
+        for (const each of [signal, this.lease?.signal]) each?.throwIfAborted();
+        result = await this.#runBody(body, signal);
+      } finally {
+        signal?.removeEventListener("abort", abort);
+        Block.#aborted.unregister(this);
+      }
+      for (const each of [signal, this.lease?.signal]) each?.throwIfAborted();
       if (this.endsTicket) await this.#leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {
       await this.#end().catch(() => {}); // the first error matters more
@@ -74,13 +95,14 @@ class Block {
     return result;
   }
 
-  async #runBody(body) {
+  async #runBody(body, signal) {
     this.#isOpen = true;
     const [ran] = await Promise.allSettled([(async () => body(new Temporary(this)))()]);
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
     this.#isOpen = false;
-    const errors = ran.status === "rejected" ? [ran.reason, ...unseen] : unseen;
+    const first = signal?.aborted ? [signal.reason] : ran.status === "rejected" ? [ran.reason] : [];
+    const errors = [...first, ...unseen];
     for (const error of errors.slice(1)) emitWarning(`a call that was not awaited failed: ${error.message}`, error);
     if (errors.length) throw errors[0];
     return ran.value;
@@ -89,6 +111,7 @@ class Block {
   /** A keep that is still under way has outlasted its `timeoutMs`. It goes on, and no release may overtake it. */
   async #end() {
     const end = () => this.#leasing.end(this);
+    this.#isOpen = false;
     if (this.#keeping) this.#keeping.finally(end).catch(() => {});
     else await end();
   }
@@ -219,9 +242,12 @@ function temporaryCalls(borrow) {
     const located = callSite(called);
     let block;
     try {
-      return await borrow((leasing) => (block = new Block(leasing, options, ticket, endsTicket)).run(begin, body));
+      return await borrow((leasing) => {
+        block = new Block(leasing, options, ticket, endsTicket);
+        return block.run(begin, body, options.signal);
+      });
     } catch (error) {
-      throw block?.place ? error : located(error);
+      throw block?.place || error === options.signal?.reason ? error : located(error);
     }
   }
 

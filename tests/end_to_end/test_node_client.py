@@ -11,9 +11,9 @@ import pytest
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
-from garbagetruck.v1 import event_pb2, lease_pb2, resource_pb2, worker_pb2
+from garbagetruck.v1 import access_pb2, event_pb2, lease_pb2, resource_pb2, temporary_pb2, worker_pb2
 from tests.programs import program
-from tests.unit.client.fake_cluster import Node, _Scripted, abort, acquired, hang, nodes, refusal
+from tests.unit.client.fake_cluster import FILES, Node, _Scripted, abort, acquired, hang, nodes, refusal
 
 HOST = "web-1-0123456789abcdef"
 PRELUDE = """
@@ -125,6 +125,54 @@ async def test_a_token_may_come_slowly_through_a_pipe(script, tmp_path):
     async with nodes(1) as (node,):
         node.answer("Acquire", echo_token)
         assert (await script(body, address=node.address, file=tmp_path / "token"))[0] == ["Bearer gtk_secret"]
+
+
+# -- The host program --------------------------------------------------------------------------------------------------
+
+
+async def test_calls_that_start_at_once_share_their_questions(script, monkeypatch):
+    body = """
+        const truck = await connect(given.address, { token: "gtk_secret", timeoutMs: 30000 });
+        const many = (call) => Promise.allSettled(Array.from({ length: 20 }, call));
+        say((await many(() => truck.tempDir(say))).map((each) => each.reason.reason));
+        say((await many(() => truck.acquire("a", { ttlMs: 60000 }))).map((each) => each.status));
+    """
+    monkeypatch.setattr("tests.unit.client.fake_cluster.FILES", (*FILES, temporary_pb2))
+    async with nodes(1) as (node,):
+        node.answer("FindFolder", refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED"))
+        node.answer("WhoAmI", access_pb2.WhoAmIResponse())
+        node.answer("Acquire", acquired())
+        said, _ = await script(body, address=node.address)
+    assert said == [["QUOTA_EXCEEDED"] * 20, ["fulfilled"] * 20]
+    assert (len(node.requests("FindFolder")), len(node.requests("WhoAmI"))) == (1, 1)
+
+
+@pytest.mark.long
+async def test_calls_that_wait_for_their_turn_fail_in_an_outage(script):
+    """One turn after another, they would take longer than `script` waits."""
+    body = """
+        const truck = await connect(given.address, { timeoutMs: 2000 });
+        const calls = Array.from({ length: 10000 }, () => truck.getLease("a").catch((error) => error.kind));
+        say([...new Set(await Promise.all(calls))]);
+    """
+    async with nodes(1) as (node,):
+        node.answer("GetLease", hang)
+        assert (await script(body, address=node.address))[0] == [["unavailable"]]
+    assert len(node.calls) < 1000
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["throw new Error()", "process.exit()", "forbidden"])
+async def test_a_thread_that_cannot_start_gives_an_error(script, tmp_path, monkeypatch, fault):
+    """Node.js runs a preloaded script on every thread."""
+    preloaded = tmp_path / "preloaded.js"
+    preloaded.write_text(f'if (!require("worker_threads").isMainThread) {fault};')
+    forbids = "--experimental-permission --allow-fs-read=*"
+    monkeypatch.setenv("NODE_OPTIONS", forbids if fault == "forbidden" else f"--require {preloaded}")
+    said, _ = await script('await connect("127.0.0.1:1").catch((error) => say([error.kind, error.message]))')
+    ((kind, message),) = said
+    assert kind in {"unavailable", "outcome-unknown"}
+    assert "the client's thread" in message
 
 
 # -- Warnings ----------------------------------------------------------------------------------------------------------

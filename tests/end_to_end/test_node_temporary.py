@@ -361,6 +361,64 @@ async def test_an_older_node_is_named(run):
     assert said[0].startswith("FEATURE_NOT_BUILT tempDir, tempFile, use and takeOver need version 0.4")
 
 
+# -- Aborted blocks ----------------------------------------------------------------------------------------------------
+
+
+async def test_i15_aborted_block_ends_when_its_body_cannot_go_on(started, cluster):
+    """The bodies are aborted before they begin, while they write, and while they wait for what never comes."""
+    ticket, taken = ticket_of_python(cluster)
+    body = """
+        const aborted = (call, body) => {
+            const stop = new AbortController();
+            const running = call({ signal: stop.signal, graceMs: 0 }, (thing) => {
+                setImmediate(() => stop.abort(thing.path));
+                return body(thing, stop);
+            });
+            if (!body) setImmediate(() => stop.abort("early"));
+            return running.then(() => "completed", (reason) => reason);
+        };
+        const going = told();
+        const collecting = setInterval(gc, 100);
+        const writing = await aborted(tempDir, (work) => going.then(() => fs.writeFileSync(`${work}/a`, "")));
+        say([
+            await aborted(tempDir),
+            writing,
+            await aborted((...others) => takeOver(given.ticket, ...others), () => going),
+            await aborted(tempFile, (file) => (file.keep(), new Promise(() => {}))),
+            await aborted(tempDir, (_, stop) => new Promise((resolve) => (stop.signal.neverCalled = resolve))),
+        ]);
+        await going;
+        clearInterval(collecting);
+        await aborted(tempDir, () => (globalThis.endless = new Promise(() => {})));
+    """
+    async with started(body, variables={"NODE_OPTIONS": "--expose-gc"}, ticket=ticket) as running:
+        early, writing, taking, kept, stuck = await running.said()
+        assert (early, taking) == ("early", str(taken))
+        await until_gone(stuck)
+        assert (len(cluster.holders(writing)), len(cluster.holders(taken))) == (1, 2)
+        running.tell()
+        await running.rest()
+    await until_gone(writing)
+    assert (len(cluster.holders(taken)), cluster.is_kept(kept)) == (1, True), "the ticket and the keep stay"
+
+
+# -- Many blocks at once -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+async def test_thousands_of_blocks_start_at_once(run):
+    body = """
+        (await import("node:child_process")).execSync(`prlimit --pid ${process.pid} --nofile=1024`);
+        const made = await Promise.all(Array.from({ length: 2000 }, () => {
+            return tempFile({ graceMs: 0 }, async (file) => [file.path, await file.handOver("1h")]);
+        }));
+        await Promise.all(made.map(([path]) => use(path, () => {})));
+        say(await Promise.all(made.map(([, ticket]) => takeOver(ticket, (file) => file.path))));
+    """
+    (paths,) = await run(body)
+    await until_gone(*paths)
+
+
 # -- The module's own client -------------------------------------------------------------------------------------------
 
 
@@ -387,6 +445,22 @@ async def test_own_client_follows_threads_variables_and_an_operator(started, clu
     assert len({first, *later}) == 4
     assert [each.holder.split("-")[0] for each in sessions] == ["maker", "maker", "taker"]
     assert {each.state for each in sessions} == {"closed"}
+
+
+@pytest.mark.long
+async def test_own_client_is_replaced_after_its_thread_ended(run):
+    body = """
+        process.on("worker", (thread) => (globalThis.thread = thread));
+        say(await failure(tempFile((file) => (thread.terminate(), once(file.lease, "lost")))));
+        say(await failure(tempFile(() => {})));
+    """
+    lost, again = await run(body)
+    assert (lost.split()[0], again) == ("lost", "accepted")
+
+
+@pytest.mark.long
+async def test_exit_in_a_block_leaves_no_folder(run):
+    await until_gone(*await run("await tempDir({ ttlMs: 1000, graceMs: 0 }, (work) => (say(work), process.exit()))"))
 
 
 @pytest.mark.long
