@@ -28,6 +28,7 @@ let holder;
 const tell = (message) => port.postMessage(message);
 const warn = (warning) => tell({ warning });
 const stream = (...parameters) => connection.stream(...parameters);
+const route = () => connection.route;
 const knowsOnBehalf = () => connection.featureLevel >= ON_BEHALF_LEVEL;
 
 function connect(options) {
@@ -141,6 +142,6 @@ async function read(name, filter, timeoutMs) {
 }
 
 module.exports = {
-  acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, read, release, stream, tell, temporaryHolder,
-  warn,
+  acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, read, release, route, stream, tell,
+  temporaryHolder, warn,
 };

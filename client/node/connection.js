@@ -123,15 +123,26 @@ class Endpoint {
 
   /** `context` holds the TLS files, if any. The old channel serves until the new one has connected. */
   use(context) {
+    this.#context = context;
+    this.#successor?.close();
+    this.#successor = this.newClient();
+  }
+
+  /** A channel with a connection of its own. */
+  newClient() {
+    const context = this.#context;
     const host = this.address.replace(/^\[|\]?:\d+$/g, "");
     const verify = { checkServerIdentity: (_, certificate) => checkServerIdentity(host, certificate) };
     const { createFromSecureContext, createInsecure } = grpc.credentials;
     const credentials = context ? createFromSecureContext(context, verify) : createInsecure();
     // grpc-js would send an IP address as the server name, which RFC 6066 forbids. `verify` checks the real host.
     const name = context && isIP(host) ? { "grpc.ssl_target_name_override": "garbagetruck" } : {};
-    this.#context = context;
-    this.#successor?.close();
-    this.#successor = new grpc.Client(this.address, credentials, { ...CHANNEL_OPTIONS, ...name });
+    return new grpc.Client(this.address, credentials, { ...CHANNEL_OPTIONS, ...name });
+  }
+
+  /** The channel of calls. */
+  get client() {
+    return this.#client ?? this.#successor;
   }
 
   get isAvoided() {
@@ -170,7 +181,7 @@ class Endpoint {
   }
 
   send(path, bytes, metadata, until, signal) {
-    const client = this.#client ?? this.#successor;
+    const { client } = this;
     const options = { deadline: Date.now() + until - performance.now() };
     return new Promise((resolve) => {
       const cancel = () => call.cancel();
@@ -183,9 +194,12 @@ class Endpoint {
     });
   }
 
-  /** Yields each `{ response }`, and then the `{ failure }` that ended the stream. Only waiting counts as silence. */
-  async *stream(path, bytes, metadata, { firstMsMax, silenceMsMax, signal }) {
-    const client = this.#client ?? this.#successor;
+  /**
+   * Yields each `{ response }`, and then the `{ failure }` that ended the stream. Only waiting counts as silence.
+   * A stream on a `chosen` channel never gets a connection replaced.
+   */
+  async *stream(path, bytes, metadata, { firstMsMax, silenceMsMax, signal, chosen }) {
+    const client = chosen ?? this.client;
     const call = client.makeServerStreamRequest(path, same, same, bytes, metadata).on("error", () => {});
     const cancel = () => call.cancel();
     const giveUp = () => call.destroy({ code: grpc.status.DEADLINE_EXCEEDED, details: `${this.address} is silent` });
@@ -205,7 +219,7 @@ class Endpoint {
       signal.removeEventListener("abort", cancel);
       cancel();
     }
-    if (client === this.#client) this.#judge(failure, false);
+    if (!chosen && client === this.#client) this.#judge(failure, false);
     yield { failure };
   }
 
@@ -313,6 +327,21 @@ class Connection {
       if (error.kind !== "refused" || isDenied(error)) this.#failed(endpoint);
       throw error;
     }
+  }
+
+  /** The way that the next call would take. Its `stream` yields undecoded responses, and has no effect on calls. */
+  get route() {
+    const [endpoint, metadata, { namespace }] = [this.#current, this.#metadata(), this.#options];
+    async function* stream(name, fields, how) {
+      const method = methodOf(name);
+      const bytes = encode(method.resolvedRequestType, { namespace, ...fields });
+      for await (const { response, failure } of endpoint.stream(pathOf(method), bytes, metadata, how)) {
+        if (failure) throw errorOfCall(failure);
+        yield response;
+      }
+    }
+    const { token } = this.#credentials;
+    return { endpoint, client: endpoint.client, token, featureLevel: this.featureLevel, stream };
   }
 
   /** Decode an answer, or throw its error, and note what it says about the cluster. */

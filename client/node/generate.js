@@ -12,7 +12,7 @@ const METHODS = {
   Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease", "GetLease", "ListLeases", "ListHolders"],
   Namespace: ["List"],
   Resource: ["GetResource", "ListResources", "Explain", "Hold", "Unhold"],
-  Session: ["OpenSession", "RenewSession", "CloseSession", "ListSessions"],
+  Session: ["OpenSession", "RenewSession", "AttachSession", "CloseSession", "ListSessions"],
   Temporary: ["FindFolder", "FindOwner", "HandOver", "EndTicket"],
   Worker: ["Poll", "Begin", "Answer"],
 };

@@ -9,6 +9,7 @@
 
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
+const { Attachment } = require("./attachment");
 const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = require("./calls");
 const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
@@ -19,6 +20,7 @@ const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, 
 const BEAT_SHARE_MAX = 1 / 3;
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
+const ATTACH_MS_MAX = 1000; // a new session waits this long for its stream, and never past its first heartbeat
 const CALLS_AT_ONCE_MAX = 32;
 const NOT_ABOUT_THE_LEASE = /^(SESSION_.*|REQUEST_TOO_OLD|PERMISSION_DENIED|UNAUTHENTICATED|(MEMORY|STORAGE)_LOW)$/;
 const MAY_PASS = /^(QUOTA_EXCEEDED|(MEMORY|STORAGE)_LOW|RESOURCE_BEING_CLEANED)$/;
@@ -54,6 +56,13 @@ class Heartbeat {
   #backSinceMs;
   #isClosing = false;
   #isStopped = false;
+  /** Whether the next heartbeat is due at once, because the stream broke. */
+  #isDue = false;
+  #wake;
+  #attachment = new Attachment(() => {
+    this.#isDue = true;
+    this.#wake?.();
+  });
 
   constructor(key, resume) {
     [this.#key, this.#resume] = [key, resume];
@@ -62,15 +71,17 @@ class Heartbeat {
   async open(request) {
     request.holder ||= await defaultHolder();
     const { message, firstSent } = await call("SessionService.OpenSession", { ...request, resumes: false });
-    this.#use(message.session);
+    await this.#use(message.session);
     [this.#incarnation, this.#announcedId] = [message.header, message.session.id];
     this.#deadline = { sent: firstSent, ms: message.session.remainingMs };
     return { record: this.#record, deadline: this.#deadline };
   }
 
-  #use(record) {
+  async #use(record) {
     this.#record = record;
     this.#leaked = new LeakedLeases(record.id, record.ttlMs * BEAT_SHARE_MAX);
+    const patienceMs = Math.min(ATTACH_MS_MAX, record.ttlMs * BEAT_SHARE_MIN);
+    if (this.#resume) await Promise.race([this.#attachment.follow(record.id), sleep(patienceMs)]);
   }
 
   // -- The program's commands -----------------------------------------------------------------------------------------
@@ -131,9 +142,10 @@ class Heartbeat {
     this.#wasOverdue = true;
   }
 
-  /** Stop the heartbeats of a lost session, so that it expires. */
+  /** Stop the heartbeats and the stream, so that the session expires. */
   abandon() {
     this.#isStopped = true;
+    this.#attachment.close();
   }
 
   /** Releases in flight end first, because one may be a keep. The cleanups wait for the TTL if a block is open. */
@@ -142,7 +154,7 @@ class Heartbeat {
     const leases = [...this.#leases.values()];
     const hadBlock = leases.some((lease) => lease.isBlock && !lease.releases.size);
     const releases = await Promise.allSettled(leases.flatMap((lease) => [...lease.releases]));
-    this.#isStopped = true;
+    this.abandon();
     const isInUse = hadBlock || releases.some((each) => each.status === "rejected");
     if (isInUse && !knowsOnBehalf()) return;
     const onBehalf = isInUse || this.#leaked.size > 0 || this.#changesBegun > this.#changesEnded;
@@ -267,22 +279,25 @@ class Heartbeat {
     while (this.#isNeeded) {
       const share = BEAT_SHARE_MIN + Math.random() * (BEAT_SHARE_MAX - BEAT_SHARE_MIN);
       const earlyMs = this.#remainingMs - ttlMs * (1 - share);
-      if (earlyMs > 0) {
-        await sleep(Math.min(earlyMs, CLOCK_CHECK_MS_MAX));
+      if (earlyMs > 0 && !this.#isDue) {
+        await new Promise((wake) => setTimeout((this.#wake = wake), Math.min(earlyMs, CLOCK_CHECK_MS_MAX)));
         continue;
       }
       try {
+        this.#isDue = false;
         await this.#tidy(await this.#renew());
         failures = 0;
       } catch (error) {
         if (isOver(error) && !this.#isResumable(error)) {
-          this.#isStopped = true;
-          return tell({ key: this.#key, lost: error.message });
+          tell({ key: this.#key, lost: error.message });
+          break;
         }
+        this.#isDue ||= earlyMs > 0; // a heartbeat that was hurried is repeated like any other
         warn(`session ${this.#record.id}: heartbeat failed: ${error.message}`);
         await sleep(Math.min(retryDelayMs(++failures), (ttlMs * ATTEMPT_SHARE) / 2));
       }
     }
+    this.abandon();
   }
 
   /** Concurrent callers share one renewal. Returns whether the cluster's count shows that no lease has ended. */
@@ -300,10 +315,12 @@ class Heartbeat {
       const isRestored = error.reason === "SESSION_NOT_FOUND" && follows(error.metadata, this.#incarnation);
       if (!isRestored && !this.#isResumable(error)) throw error;
       const request = { ...this.#record, requestId: `after-${this.#record.id}`, resumes: true }; // all tries open one
-      this.#use((await this.#call("SessionService.OpenSession", request)).message.session);
+      const { session } = (await this.#call("SessionService.OpenSession", request)).message;
       this.#mayLackLeases = true;
+      await this.#use(session);
       return this.#renewOnce();
     }
+    if (this.#resume) this.#attachment.follow(this.#record.id);
     const { header, leaseCount, remainingMs: ms } = answer.message;
     if (this.#mayLackLeases || follows(header, this.#incarnation)) {
       await this.#register(header);

@@ -5,15 +5,19 @@ import datetime as dt
 import json
 import os
 import subprocess
+from collections import Counter
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
-from garbagetruck.v1 import access_pb2, event_pb2, lease_pb2, resource_pb2, temporary_pb2, worker_pb2
+from garbagetruck.v1 import access_pb2, event_pb2, lease_pb2, resource_pb2, session_pb2, temporary_pb2, worker_pb2
 from tests.programs import program
-from tests.unit.client.fake_cluster import FILES, Node, _Scripted, abort, acquired, hang, nodes, refusal
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import FILES, Node, _Scripted, abort, acquired, hang, nodes, refusal, unavailable
 
 HOST = "web-1-0123456789abcdef"
 PRELUDE = """
@@ -173,6 +177,97 @@ async def test_a_thread_that_cannot_start_gives_an_error(script, tmp_path, monke
     ((kind, message),) = said
     assert kind in {"unavailable", "outcome-unknown"}
     assert "the client's thread" in message
+
+
+# -- The stream of a session -------------------------------------------------------------------------------------------
+
+SESSIONS = """
+    const truck = await connect(given.address, { tokenFile: given.token, timeoutMs: 30000 });
+    await Promise.all(Array.from({ length: given.count ?? 1 }, () => truck.session({ holder: "tester", ...given.how })));
+    await truck.getLease("returns when the test has seen enough", { timeoutMs: 100000 });
+    await truck.close();
+"""
+
+
+@pytest.fixture
+async def attaching(script):
+    """`async with attaching(ttl_ms) as node` runs SESSIONS. `node.streams` holds the open streams."""
+
+    @asynccontextmanager
+    async def run(ttl_ms, *, level=10, resume=True, answer=None, **given):
+        header, seen = {"feature_level": level}, asyncio.Event()
+
+        async def stream(request, context):
+            each = SimpleNamespace(
+                peer=context.peer(), metadata=dict(context.invocation_metadata()), end=asyncio.Event()
+            )
+            node.streams.append(each)
+            context.add_done_callback(lambda _: node.streams.remove(each))
+            yield session_pb2.AttachSessionResponse()
+            await each.end.wait()
+
+        async def when_seen(request, context):
+            await seen.wait()
+            return lease_pb2.GetLeaseResponse(header=header)
+
+        async with nodes(1) as (node,):
+            node.streams = []
+            session = {"id": "session-1", "ttl_ms": ttl_ms, "remaining_ms": ttl_ms}
+            node.answer("OpenSession", session_pb2.OpenSessionResponse(header=header, session=session))
+            node.answer("RenewSession", session_pb2.RenewSessionResponse(header=header, remaining_ms=ttl_ms))
+            node.answer("CloseSession", session_pb2.CloseSessionResponse(header=header))
+            node.answer("AttachSession", answer or stream)
+            node.answer("GetLease", when_seen)
+            how = {"ttlMs": ttl_ms, "resume": resume}
+            running = asyncio.create_task(script(SESSIONS, address=node.address, how=how, **given))
+            try:
+                await eventually(lambda: node.requests("GetLease"))
+                yield node
+            finally:
+                seen.set()
+                assert await running == ([], "")
+
+    return run
+
+
+async def test_streams_leave_room_for_heartbeats(attaching):
+    async with attaching(3_600_000, count=101) as node:
+        await eventually(lambda: len(node.streams) == 101)
+        assert sorted(Counter(each.peer for each in node.streams).values()) == [1, 50, 50]
+
+
+@pytest.mark.long
+async def test_broken_stream_hurries_a_heartbeat_and_follows_its_token(attaching, tmp_path):
+    token = tmp_path / "token"
+    token.write_text("gtk_first")
+    async with attaching(3_600_000, token=token) as node:
+        (first,) = await eventually(lambda: node.streams)
+        token.write_text("gtk_second")
+        await asyncio.sleep(1.1)  # the stream must have lasted a second
+        first.end.set()
+        await eventually(lambda: [each.metadata["authorization"] for each in node.streams] == ["Bearer gtk_second"])
+        assert len(node.requests("RenewSession")) == 1
+    async with attaching(1_000, token=token) as node:
+        token.write_text("gtk_third")
+        await eventually(lambda: [each.metadata["authorization"] for each in node.streams] == ["Bearer gtk_third"])
+        assert len(node.requests("AttachSession")) == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", ["refused", "silent", "old cluster", "without resume"])
+async def test_session_works_without_a_stream(attaching, case):
+    async def silent(request, context):
+        yield await hang(request, context)
+
+    how, attempts = {
+        "refused": ({"answer": unavailable("OVERLOADED")}, 1),
+        "silent": ({"answer": silent}, 1),
+        "old cluster": ({"level": 9}, 0),
+        "without resume": ({"resume": False}, 0),
+    }[case]
+    async with attaching(3_000, **how) as node:
+        await eventually(lambda: len(node.requests("RenewSession")) >= 3)
+    assert len(node.requests("AttachSession")) == attempts
 
 
 # -- Warnings ----------------------------------------------------------------------------------------------------------

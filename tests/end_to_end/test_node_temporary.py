@@ -8,6 +8,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import stat
 import subprocess
@@ -203,6 +204,19 @@ async def test_folder_goes_after_kill(started):
         path = await running.said()
         assert os.listdir(path) == []  # noqa: PTH208
         assert running.process.returncode is None, "a block keeps the process alive"
+    await until_gone(path)
+
+
+@pytest.mark.long
+async def test_i15_stream_protects_the_folder_of_a_stalled_process(started, cluster):
+    """The canary is a lease of several TTLs that nobody renews."""
+    body = "await tempDir({ ttlMs: 1000, graceMs: 0 }, (work) => new Promise(() => say([work, work.lease.sessionId])))"
+    async with started(body) as running:
+        path, session = await running.said()
+        running.process.send_signal(signal.SIGSTOP)
+        canary = cluster.operator.acquire("canary", ttl="4s")
+        await eventually(lambda: cluster.operator.get_lease(canary.id).state == "expired")
+        assert (cluster.operator.sessions.get(session).state, len(cluster.holders(path))) == ("active", 1)
     await until_gone(path)
 
 

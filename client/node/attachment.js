@@ -1,0 +1,79 @@
+// The stream of AttachSession: a session's second sign of life, for the times when this thread cannot send heartbeats.
+//
+// - It follows the heartbeats to their node, connection and token. The earlier stream stays until the new one counts.
+// - No failure of it reaches the program, and its end ends nothing.
+"use strict";
+
+const { route } = require("./calls");
+
+const ATTACH_LEVEL = 10;
+const STREAMS_PER_CONNECTION_MAX = 50; // proxies allow about 100, and heartbeats must never wait behind streams
+const LASTING_MS_MIN = 1000; // a stream that breaks sooner hurries no heartbeat, or the two would chase each other
+const REFUSED_PAUSE_MS = 30_000;
+const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
+
+/** For each channel of calls: `{ client, streams }` of itself, and then of its spare connections. */
+const lanes = new WeakMap();
+
+/** Returns a connection that has room for a stream, and the function that gives the room back. */
+function takeRoom({ client, endpoint }) {
+  const all = lanes.get(client) ?? lanes.set(client, [{ client, streams: 0 }]).get(client);
+  const hasRoom = (each) => each.streams < STREAMS_PER_CONNECTION_MAX;
+  if (!all.some(hasRoom)) all.push({ client: endpoint.newClient(), streams: 0 });
+  const lane = all.find(hasRoom);
+  lane.streams++;
+  const giveBack = () => {
+    if (!--lane.streams && lane !== all[0]) all.splice(all.indexOf(lane), 1)[0].client.close();
+  };
+  return [lane.client, giveBack];
+}
+
+class Attachment {
+  #onBreak;
+  /** The newest stream, `{ sessionId, client, token, cancel, retryAtMs }`, and the one that the node has confirmed. */
+  #latest;
+  #counting;
+  #isClosed = false;
+
+  constructor(onBreak) {
+    this.#onBreak = onBreak;
+  }
+
+  /** Open a stream, unless the right one is open or was just refused. Resolves when it counts, or has failed. */
+  async follow(sessionId) {
+    const [way, latest] = [route(), this.#latest];
+    const isSame = latest?.sessionId === sessionId && latest.client === way.client && latest.token === way.token;
+    if (this.#isClosed || way.featureLevel < ATTACH_LEVEL || (isSame && performance.now() < latest.retryAtMs)) return;
+    if (latest !== this.#counting) latest.cancel.abort();
+    const { client, token } = way;
+    const stream = (this.#latest = { sessionId, client, token, cancel: new AbortController(), retryAtMs: Infinity });
+    await new Promise((settle) => this.#read(stream, way, settle).finally(settle));
+  }
+
+  async #read(stream, way, onCounting) {
+    const [client, giveBack] = takeRoom(way);
+    const [openedMs, { signal }] = [performance.now(), stream.cancel];
+    const how = { chosen: client, signal, firstMsMax: SILENCE_MS_MAX, silenceMsMax: SILENCE_MS_MAX };
+    let isRefused = false;
+    try {
+      for await (const _ of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
+        if (signal.aborted) break;
+        if (this.#counting !== stream) this.#counting?.cancel.abort();
+        this.#counting = stream;
+        onCounting();
+      }
+    } catch (error) {
+      isRefused = this.#counting !== stream && (error.kind !== "unavailable" || error.reason === "OVERLOADED");
+    }
+    giveBack();
+    stream.retryAtMs = performance.now() + (isRefused ? REFUSED_PAUSE_MS : 0);
+    if (!signal.aborted && performance.now() - openedMs > LASTING_MS_MIN) this.#onBreak();
+  }
+
+  close() {
+    this.#isClosed = true;
+    for (const stream of [this.#latest, this.#counting]) stream?.cancel.abort();
+  }
+}
+
+module.exports = { Attachment };
