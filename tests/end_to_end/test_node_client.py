@@ -183,7 +183,8 @@ async def test_a_thread_that_cannot_start_gives_an_error(script, tmp_path, monke
 
 SESSIONS = """
     const truck = await connect(given.address, { tokenFile: given.token, timeoutMs: 30000 });
-    await Promise.all(Array.from({ length: given.count ?? 1 }, () => truck.session({ holder: "tester", ...given.how })));
+    const open = () => truck.session({ holder: "tester", ...given.how });
+    await Promise.all(Array.from({ length: given.count ?? 1 }, open));
     await truck.getLease("returns when the test has seen enough", { timeoutMs: 100000 });
     await truck.close();
 """
