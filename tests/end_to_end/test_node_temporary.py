@@ -420,16 +420,21 @@ async def test_i15_aborted_block_ends_when_its_body_cannot_go_on(started, cluste
 
 
 @pytest.mark.long
-async def test_thousands_of_blocks_start_at_once(run):
+@pytest.mark.timeout(400)
+async def test_thousands_of_blocks_start_at_once(started):
     body = """
         (await import("node:child_process")).execSync(`prlimit --pid ${process.pid} --nofile=1024`);
         const made = await Promise.all(Array.from({ length: 2000 }, () => {
             return tempFile({ graceMs: 0 }, async (file) => [file.path, await file.handOver("1h")]);
         }));
+        say("made");
         await Promise.all(made.map(([path]) => use(path, () => {})));
+        say("used");
         say(await Promise.all(made.map(([, ticket]) => takeOver(ticket, (file) => file.path))));
     """
-    (paths,) = await run(body)
+    async with started(body) as running:
+        assert [await running.said(), await running.said()] == ["made", "used"]
+        (paths,) = await running.rest()
     await until_gone(*paths)
 
 
