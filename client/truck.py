@@ -95,7 +95,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         every node it knows for nearly that long without losing a lease.
         `resume`: for services. Past its deadline the session is `in_doubt`, and only the cluster's word makes a lease
         lost. After an expiry it opens another session and takes back each resource that is still untouched. A holder
-        that is cut off alone can lose its thing while in doubt.
+        that is cut off alone can lose its thing while in doubt. It also outlasts a native call that holds the GIL.
         """
         return Session(self._caller, self, holder=holder, ttl=seconds(ttl, "ttl"), resume=resume)
 

@@ -354,10 +354,11 @@ class ApiServer:
             raise Draining(DRAINED)
         self._node.budget.note_call()
         limits = self._node.limits
-        if streams:
+        if right is ATTACHES and call.rights.sight.can(LEASE):  # each takes 25 KiB, and every program has one
+            running, most = self._node.session_streams, (limits.streams_max + 1) // 2
+        elif streams:
             renews = right.renews and call.rights.sight.can(LEASE)
-            renewing = self._node.session_streams if right is ATTACHES else self._renewal_streams
-            running, most = renewing if renews else self._streams, limits.streams_max
+            running, most = self._renewal_streams if renews else self._streams, limits.streams_max
         else:
             running, most = (self._renewals, RENEWALS_MAX) if right.renews else (self._calls, limits.calls_max)
             if len(running) >= most and right is LEASES and call.is_comeback(peek()):

@@ -16,7 +16,7 @@ from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionRespo
 
 QUIET_S_MIN = 5.0
 QUIET_S_MAX = 20.0
-RESPONSES_PER_S = 500
+RESPONSES_PER_S = 250
 """A proxy closes a stream that is quiet for long, often after 30 s. So each gets a response now and then: at this rate
 for all streams together, within those bounds."""
 AGE_MS_MAX = 1_000

@@ -276,7 +276,7 @@ class ApiSection:
     calls_max: Annotated[int, whole(1, 100_000, "calls")] = _API.calls_max
     """Calls answered at once, not counting renewals; more are refused with `UNAVAILABLE`, and may be sent again."""
     streams_max: Annotated[int, whole(1, 1_000_000, "streams")] = _API.streams_max
-    """Watches open at once, and as many keep-alive streams; more are refused with `UNAVAILABLE`."""
+    """Watches open at once, as many keep-alive streams, and half as many of sessions; more get `UNAVAILABLE`."""
     timeout_ms: Annotated[int, duration(100, 300_000)] = _API.timeout_ms
     """The deadline of a call that sets none."""
     timeout_ms_max: Annotated[int, duration(100, 300_000)] = _API.timeout_ms_max

@@ -603,8 +603,8 @@ async def test_i12_resuming_session_survives_wrong_token(driver, closed, tmp_pat
     await driver("open", 4_000, resume=True)
     await driver.enter(name, cleanup=file_cleanup(closed, name), keepResource=True)
     file.write_text(new_token())
-    await eventually(lambda: closed.operator.resources.get(name).lease_count == 0)
-    assert (await driver("show", name))["inDoubt"]
+    await until_shown(driver, name, "inDoubt", value=True)
+    assert closed.operator.resources.get(name).lease_count == 1, "its stream still has the right token"
     file.write_text(TOKEN)
     await until_shown(driver, name, "inDoubt", value=False)
     await driver.leave(name)
