@@ -414,7 +414,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. The lease is renewed after each third of
     its TTL. A lease is not a lock: a second COMMAND can run at the same time.
 
-    SIGINT, SIGTERM, SIGHUP and SIGQUIT are passed on. If the lease is lost, or COMMAND exits after a signal, all its
+    Signals are passed on. If the lease is lost, or COMMAND exits after SIGINT, SIGTERM, SIGHUP or SIGQUIT, all its
     processes get SIGTERM and later SIGKILL. They are also killed if this process is.
 
     The exit code is COMMAND's; 128 + N if signal N killed it; 126 or 127 if it could not be started; 5 if the lease was
@@ -427,7 +427,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     )
 
     async def work(truck: Truck) -> int:
-        leased = LeasedCommand(truck, invocation, argv, keep_resource, kill_after / 1_000, pass_credentials, resume)
+        leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource, resume)
 
         async def first_lease() -> Lease:
             lease, leased.asked = await _acquire(truck, invocation, resource, renewed=True, **wanted)

@@ -59,7 +59,7 @@ async def started(
                 **options,
             )
         finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, set(PASSED_ON) - mask)  # starts may overlap
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON - mask)  # starts may overlap
         theirs.close()
         command = Command(process, ours)
         try:
@@ -69,7 +69,7 @@ async def started(
             await process.wait()
 
 
-def without_credentials() -> dict[str, str]:
-    """This process's variables for a command. Programs log theirs."""
+def without_credentials(variables: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """The variables for a command. Programs log theirs."""
     secret = {TOKEN_VARIABLE, *(f"{ENV_PREFIX}_{name.upper()}" for name in CREDENTIALS)}
-    return {name: value for name, value in os.environ.items() if name not in secret}
+    return {name: value for name, value in variables.items() if name not in secret}

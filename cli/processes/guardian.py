@@ -1,7 +1,8 @@
 """The process between `lease exec`, `run` or `worker` and a command, which keeps that from outliving its deadline.
 
-Duty: start the command and pass signals on. End all that it has started on order, or when the deadline passes
-without a new one. Kill it as soon as the socket to the parent closes, unless the order was to `LINGER`.
+Duty: start the command, pass signals on, and report those that it gets without us. End all that it has started on
+order, or when the deadline passes without a new one. Kill it as soon as the socket to the parent closes, unless the
+order was to `LINGER`.
 Invariant: unless it is dismissed or that socket closes, this process exits only after the last process of the command.
 It must not know anything but the standard library: it runs as a script in a bare interpreter, which starts quickly.
 
@@ -18,13 +19,18 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import IntEnum, auto
 from pathlib import Path
 
-PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+FROM_THE_TERMINAL = frozenset({signal.SIGINT, signal.SIGQUIT})
+STOP_REQUESTS = FROM_THE_TERMINAL | {signal.SIGTERM, signal.SIGHUP}
+JOB_CONTROL = frozenset({signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT})
+PASSED_ON = frozenset(signal.valid_signals() - JOB_CONTROL - {signal.SIGKILL, signal.SIGCHLD})
 """Blocked in this process from its start."""
+FAULTS = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL})
+"""They get no handler, because a real fault would then repeat for ever."""
 MESSAGE = struct.Struct("!Bq")
 """An `Order` or a `GuardianReport`, and its number."""
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -37,6 +43,7 @@ NOT_FOUND = 127
 SIGNAL_BASE = 128
 """Shells say 126, 127 and 128 + N, and so do we."""
 
+NAME = b"guardian"
 POLL_S = 0.02
 """How often to poll for the end of processes that are not direct children."""
 PIPE_BYTES_MAX = 1 << 20
@@ -77,56 +84,64 @@ class GuardianReport(IntEnum):
     """With the errno."""
     EXITED = auto()
     """With Python's return code, which is negative for a signal."""
-    DUE = auto()
-    """The deadline has passed. A new one counts if it comes within the guardian's patience."""
     OVERDUE = auto()
-    """None came, so all processes are ended, or none was started."""
+    """The deadline has passed, and no new one came within the patience. All processes are ended, or none started."""
     KILLED = auto()
     """SIGTERM was not enough."""
+    SENT_TO_ALL = auto()
+    """The guardian got this signal, so it was sent to every process, as by Slurm or systemd."""
+    SENT_TO_JOB = auto()
+    """The process group that the command shares with a shell's job got this signal."""
 
 
 def now_ms() -> int:
     return time.clock_gettime_ns(CLOCK) // 1_000_000
 
 
-def command_line(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str]) -> list[str]:
+def command_line(
+    line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str], *signals: Collection[int]
+) -> list[str]:
     """Build the command line of a guardian that listens on the socket `line`.
 
     If it is started as the leader of a process group, the command leads one, too. Otherwise the command joins yours.
+    `signals`: those that the command starts with as ignored, and those that it starts with as blocked.
     """
     program = ("lease", "guardian", "--") if IS_FROZEN else ("-I", "-S", __file__)
-    return [sys.executable, *program, *map(str, (line, deadline_ms, patience_ms, kill_after_ms)), *argv]
+    masks = [sum(1 << number for number in each) for each in signals or ((), ())]
+    return [sys.executable, *program, *map(str, (line, deadline_ms, patience_ms, kill_after_ms, *masks)), *argv]
 
 
-def main(line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: list[str]) -> None:
+def main(  # noqa: PLR0917  # the arguments of `command_line`
+    line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, ignored: int, blocked: int, argv: list[str]
+) -> None:
     """Run the command, and return when nothing is left of it or on `DISMISS`."""
     own_group = os.getpgrp() == os.getpid()
     prctl(PR_SET_CHILD_SUBREAPER, 1)
     os.set_inheritable(line, False)
-    child_ended, wakeup = os.pipe()
-    os.set_blocking(wakeup, False)
-    signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-    if early := signal.sigpending().intersection(PASSED_ON):  # Ctrl-C, before there was a command to get it
+    if early := signal.sigpending() & STOP_REQUESTS - _signals_in(ignored | blocked):  # the command did not get it
         sys.exit(SIGNAL_BASE + min(early))
     if not patience_ms and now_ms() >= deadline_ms:  # the parent was paused, or this process was slow to start
         _report(line, GuardianReport.OVERDUE)
         return
+    watched = PASSED_ON - FAULTS if _rename() else FROM_THE_TERMINAL
     try:
         command = subprocess.Popen(  # noqa: S603  # running the user's command is the purpose
             argv,
+            env=first_environment(),
             close_fds=False,
             process_group=0 if own_group else None,
-            preexec_fn=_prepare,  # noqa: PLW1509  # this process has no threads
+            preexec_fn=lambda: _prepare(ignored, blocked),  # noqa: PLW1509  # this process has no threads
         )
     except OSError as error:
         _report(line, GuardianReport.FAILED, error.errno or 1)
         return
+    guardian = Guardian(line, command.pid, deadline_ms, patience_ms, kill_after_ms, own_group=own_group)
     if not own_group:
-        os.setsid()  # what kills or stops the terminal's whole job must spare this process
+        guardian.leave_job(watched)
     _report(line, GuardianReport.STARTED, command.pid)
-    Guardian(line, command.pid, deadline_ms, patience_ms, kill_after_ms, own_group=own_group).serve(child_ended)
+    guardian.serve(watched)
 
 
 class Guardian:
@@ -146,15 +161,37 @@ class Guardian:
         self._pipe: int | None = None
         """That of `LINGER`. It is the input once the parent is gone."""
         self._kill_by_ms = deadline_ms + kill_after_ms
-        self._alarm_ms, self._on_alarm = deadline_ms, self._ask
+        self._alarm_ms, self._on_alarm = deadline_ms, self._be_patient
+        self._job_watcher = 0
 
-    def serve(self, child_ended: int) -> None:
-        """Carry out orders. The descriptor `child_ended` becomes readable with each SIGCHLD."""
+    def leave_job(self, watched: frozenset[int]) -> None:
+        """What kills or stops a shell's whole job must spare this process. A child stays, to report its signals."""
+        if watcher := os.fork():
+            self._job_watcher = watcher
+            os.setsid()
+            return
+        try:
+            prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+            while number := signal.sigwait(watched):
+                if os.getpgid(self._pid) == os.getpgrp():
+                    os.write(self._line, MESSAGE.pack(GuardianReport.SENT_TO_JOB, number))
+        finally:
+            os._exit(0)
+
+    def serve(self, watched: frozenset[int]) -> None:
+        """Carry out orders, and report the `watched` signals."""
+        signals, wakeup = os.pipe()
+        os.set_blocking(wakeup, False)
+        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+        for number in watched:
+            signal.signal(number, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD, *watched})
         while (has_children := self._reap()) or self._signal_command(0):
             wait_s = min(max(0, self._alarm_ms - now_ms()) / 1_000, CLOCK_CHECK_S_MAX if has_children else POLL_S)
-            readable, _, _ = select.select([self._input, child_ended], [], [], wait_s)
-            if child_ended in readable:
-                os.read(child_ended, select.PIPE_BUF)
+            readable, _, _ = select.select([self._input, signals], [], [], wait_s)
+            for number in os.read(signals, select.PIPE_BUF) if signals in readable else ():
+                if number in watched and self._input == self._line:  # without a parent, a report causes SIGPIPE
+                    _report(self._line, GuardianReport.SENT_TO_ALL, number)
             if self._pipe in readable:
                 os.read(self._pipe, PIPE_BYTES_MAX)
             if self._line in readable:
@@ -193,15 +230,15 @@ class Guardian:
             case _ if self._ending:
                 pass
             case Order.DEADLINE:
-                self._alarm_ms, self._on_alarm = number, self._ask
+                self._alarm_ms, self._on_alarm = number, self._be_patient
             case Order.END:
                 self._terminate()
             case Order.DISMISS:
                 return False
         return True
 
-    def _ask(self) -> None:
-        _report(self._line, GuardianReport.DUE)
+    def _be_patient(self) -> None:
+        """The patience starts only now, because the parent may have been suspended together with this process."""
         self._alarm_ms, self._on_alarm = now_ms() + self._patience_ms, self._enforce
 
     def _enforce(self) -> None:
@@ -228,8 +265,12 @@ class Guardian:
         """Collect the children that have ended; returns whether any is left."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if self._running and ended[0] == self._pid:
+                if ended[0] == self._job_watcher:
+                    self._job_watcher = 0
+                elif self._running and ended[0] == self._pid:
                     self._running = False
+                    if self._job_watcher:
+                        send(self._job_watcher, signal.SIGKILL)
                     _report(self._line, GuardianReport.EXITED, os.waitstatus_to_exitcode(ended[1]))
         except ChildProcessError:
             return False
@@ -274,11 +315,35 @@ def descendants() -> list[int]:
     return found
 
 
-def _prepare() -> None:
+def first_environment() -> dict[str, str]:
+    """The variables with which this process was started. In the C locale, Python itself changes LC_CTYPE."""
+    with suppress(OSError):
+        entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+        return dict(each.split("=", 1) for each in entries if "=" in each)
+    return dict(os.environ)
+
+
+def _rename() -> bool:
+    """Otherwise `pkill -f garbagetruck` or `killall python` would look like a signal to every process."""
+    with suppress(OSError, ValueError), Path("/proc/self/mem").open("wb", buffering=0) as memory:
+        start, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])  # of argv
+        Path("/proc/self/comm").write_bytes(NAME)
+        memory.seek(start)
+        return memory.write(NAME.ljust(end - start, b"\0")) > 0
+    return False
+
+
+def _signals_in(mask: int) -> set[int]:
+    return {number for number in signal.valid_signals() if mask >> number & 1}
+
+
+def _prepare(ignored: int, blocked: int) -> None:
     """In the command's process, before it is executed."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # for when the guardian is killed, too
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
+    for number in _signals_in(ignored):
+        signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_SETMASK, _signals_in(blocked))
 
 
 def prctl(option: int, value: int) -> None:
@@ -292,4 +357,4 @@ def _report(line: int, report: GuardianReport, number: int = 0) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), sys.argv[5:])
+    main(*map(int, sys.argv[1:7]), sys.argv[7:])  # type: ignore[arg-type, call-arg]  # six numbers

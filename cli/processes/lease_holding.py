@@ -39,12 +39,12 @@ class Holding:
     lease: Lease
     timeout_s: float
     resume: bool
-    loss: str = ""
-    """Why the lease is lost. Empty: it is not."""
-    on_change: Callable[[], None] = field(default=lambda: None)
-    """Called after each renewal, and at the loss."""
     asked: LeaseRequest | None = None
     """Has the cleanup and the grace, which a restored cluster may lack."""
+    on_change: Callable[[], None] = field(default=lambda: None)
+    """Called after each renewal, and at the loss."""
+    loss: str = ""
+    """Why the lease is lost. Empty: it is not."""
     _ended: bool = False
 
     def lose(self, reason: str) -> None:

@@ -1,17 +1,20 @@
-"""Runs the command of `garbagetruck run` as `lease exec --resume` would, but under the lease of a `temp_dir` block.
+"""Runs the command of `garbagetruck run` under the lease of a `temp_dir` block.
 
-- The folder is held until the command's last process has ended (I15). Only a lost lease has them killed.
-- A forked child does the work, outside the shell's job, so that Ctrl-Z and SIGSTOP stop no heartbeat. The parent passes
-  signals on to it, and takes it along when it is killed.
+- The folder is held until the command's last process has ended (I15). Only a lost lease has them killed, so their
+  guardian has no deadline.
+- A forked child does the work, outside the shell's job, so that Ctrl-Z and SIGSTOP stop no heartbeat. The parent tells
+  it of signals, and takes it along when it is killed.
 - Wherever there is a terminal, the command is part of the shell's job, whatever its standard input is.
 """
 
 import asyncio
 import logging
 import os
+import select
 import signal
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,51 +26,64 @@ from garbagetruck.cli.calling import as_sign_of_life, call
 from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
-from garbagetruck.cli.processes.guardian import Order
-from garbagetruck.cli.processes.lease_exec import FROM_THE_TERMINAL, LeasedCommand
-from garbagetruck.cli.processes.lease_holding import Holding
+from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, PASSED_ON, Order
+from garbagetruck.cli.processes.wrapped_command import SAME_SIGNAL_S, Receiver, SignalState, WrappedCommand
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
 from garbagetruck.client.temporary import places
 
-TMPDIR_BYTES_MAX = 75
-"""A socket's path has at most 107 bytes, and multiprocessing adds 32 to TMPDIR."""
+TMPDIR_BYTES_MAX = 62
+"""A socket's path has at most 107 bytes, and Chromium adds 45 to TMPDIR."""
+NO_DEADLINE_MS = 1 << 62
+SILENT_WAIT_S = 1.0
+"""A process that outlives the command is named after this time. Helpers often end a moment after their program."""
 
 
 def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | None, **terms: Any) -> int:
     """Return the exit code, in both processes. `terms`: as for `temp_dir`."""
-    passed_on = [*guardian.PASSED_ON, signal.SIGUSR1, signal.SIGUSR2]
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup
-        passed_on.remove(signal.SIGHUP)
-    front = os.getpid()
+    descriptors = [int(each.name) for each in Path("/proc/self/fd").iterdir() if each.is_symlink()]
+    inherited, awaited = SignalState.take(), PASSED_ON | {signal.SIGCHLD}
+    signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    front, (reading, writing) = os.getpid(), os.pipe()
     if child := os.fork():
-        for number in passed_on:
-            signal.signal(number, lambda received, _: guardian.send(child, received))
-        return guardian.shell_code(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        while not (ended := os.waitpid(child, os.WNOHANG))[0]:
+            if (number := signal.sigwait(awaited)) in PASSED_ON:
+                os.write(writing, bytes([number]))
+        return guardian.shell_code(os.waitstatus_to_exitcode(ended[1]))
+    os.close(writing)
     guardian.prctl(guardian.PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != front:
         return guardian.SIGNAL_BASE + signal.SIGKILL
     guardian.prctl(guardian.PR_SET_CHILD_SUBREAPER, 1)
     logging.getLogger("garbagetruck.client").addHandler(logging.NullHandler())  # standard error is the command's
-    inherited = [int(each.name) for each in Path("/proc/self/fd").iterdir() if each.is_symlink()]
 
     async def work(truck: Truck) -> int:
-        command = FolderCommand(truck, invocation, argv, passed_on=passed_on, pass_fds=inherited)
+        command = FolderCommand(
+            truck,
+            invocation,
+            argv,
+            pass_credentials=True,
+            inherited=inherited,
+            variables=guardian.first_environment(),
+            pass_fds=descriptors,
+        )
+        asyncio.get_running_loop().add_reader(reading, command.read_signals, reading)
         return await command.run(command.make_folder(parent, **terms))
 
     return call(as_sign_of_life(invocation), work, fresh_ids=True)
 
 
 @dataclass
-class FolderCommand(LeasedCommand):
+class FolderCommand(WrappedCommand):
     """One command with one folder."""
 
-    keep_resource: bool = False
-    kill_after_s: float = 5.0
-    pass_credentials: bool = True
-    resume: bool = True
-    _received: set[signal.Signals] = field(default_factory=set)
+    _was_interrupted: bool = False
+    _others_lack_sigterm: bool = False
     _has_exited: bool = False
+
+    def read_signals(self, pipe: int) -> None:
+        for number in os.read(pipe, select.PIPE_BUF):
+            self._on_signal(number, Receiver.PARENT)
 
     async def make_folder(self, parent: str | None, **terms: Any) -> Lease:
         self._parent = None if parent is None else places.resolved(parent, "dir")
@@ -84,22 +100,18 @@ class FolderCommand(LeasedCommand):
 
     @override
     async def _run_under(self, lease: Lease) -> int:
-        """The block's session renews the lease, so `holding` only reports its loss."""
-        self._in_foreground = _terminal_group() >= 0
-        holding = Holding(self.truck, lease, self.invocation.timeout_s, resume=True)
-        watching = asyncio.create_task(lease.lost.wait())
-        watching.add_done_callback(lambda _: holding.lose(lease.lost.reason) if lease.lost.reason else None)
+        self._in_foreground = _has_terminal()
+        self._lost = lease.lost
         try:
-            code = await self._run_command(holding)
+            code = await self._run_command(lease, NO_DEADLINE_MS)
         finally:
-            watching.cancel()
             _kill_orphans()
         try:
             await self._block.__aexit__(None, None, None)
         except GarbageTruckError as error:
             if not isinstance(error, LeaseLost):
                 note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
-            elif not holding.loss:
+            elif not self._loss:
                 raise
         return code
 
@@ -112,31 +124,48 @@ class FolderCommand(LeasedCommand):
     def _on_start(self, command: Command) -> None:
         os.setsid()  # only now, because the command has to inherit the job's group
         super()._on_start(command)
+        self._watching = asyncio.create_task(self._lost.wait())  # it ends with the loop
+        self._watching.add_done_callback(lambda _: self._lose(self._lost.reason))
 
     @override
-    def _on_exit(self, command: Command, returncode: int, holding: Holding) -> None:
+    def _on_exit(self, command: Command, returncode: int) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_later(SAME_SIGNAL_S, self._stop_others, command, returncode)  # after all earlier signals
+        loop.call_later(SILENT_WAIT_S, _name_other, command)
+
+    def _stop_others(self, command: Command, returncode: int) -> None:
         """If the command was told to stop, so are its other processes, once. They may take their time."""
         self._has_exited = True
-        if signal.SIGTERM in self._received:
+        if self._others_lack_sigterm:
             command.order(Order.SIGNAL_OTHERS, signal.SIGTERM)
-        elif returncode and self._received.intersection(FROM_THE_TERMINAL):
-            self._on_signal(signal.SIGTERM)
+        elif returncode and self._was_interrupted:
+            self._pass_on(command, signal.SIGTERM, 1, to_all=False)
 
     @override
-    def _on_signal(self, number: signal.Signals) -> None:
-        self._received.add(number)
-        if self._command is None:
-            super()._on_signal(number)
-        elif self._has_exited:  # a shell's background processes ignore Ctrl-C
-            for order in (Order.SIGNAL, Order.SIGNAL_OTHERS):
-                self._command.order(order, signal.SIGTERM if number in FROM_THE_TERMINAL else number)
-        elif number not in FROM_THE_TERMINAL or _terminal_group() != os.getpgid(os.getppid()):
-            self._command.order(Order.SIGNAL, number)
+    def _pass_on(self, command: Command, number: int, times: int, *, to_all: bool) -> None:
+        if number in FROM_THE_TERMINAL - self.inherited.unnoticed:
+            self._was_interrupted = True
+            if self._has_exited:  # a shell's background processes ignore Ctrl-C
+                number, times = signal.SIGTERM, 1
+        elif number == signal.SIGTERM and not to_all:
+            self._others_lack_sigterm = True
+        for _ in range(times):
+            command.order(Order.SIGNAL, number)
+            if self._has_exited:
+                command.order(Order.SIGNAL_OTHERS, number)
 
 
-def _terminal_group() -> int:
-    """The process group in the foreground of the parent's terminal; -1 without a terminal."""
-    return int(Path(f"/proc/{os.getppid()}/stat").read_bytes().rpartition(b")")[2].split()[5])
+def _has_terminal() -> bool:
+    return int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[5]) >= 0  # its foreground group
+
+
+def _name_other(command: Command) -> None:
+    for pid in guardian.descendants():
+        with suppress(OSError):  # it has just ended
+            if pid != command.guardian.pid:
+                name = os.fsdecode(Path(f"/proc/{pid}/comm").read_bytes()).strip()
+                note(f"Note: the command has ended; waiting for process {pid} ({name}), which may still use TMPDIR")
+                return
 
 
 def _kill_orphans() -> None:

@@ -1,5 +1,6 @@
 """`garbagetruck run`, as real processes against a real node."""
 
+import itertools
 import os
 import pty
 import select
@@ -7,6 +8,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -28,6 +30,23 @@ WAIT = "until [ -e go ]; do sleep 0.05; done"
 WRITE = 'touch "$TMPDIR/late" && touch wrote'
 JOB = f"{UP}; {WAIT}; {WRITE}"
 DAEMON = f"setsid sh -c {shlex.quote(JOB)} &"
+WRAPPERS = {"run": ["run", "--"], "exec": ["lease", "exec", "job", "--ttl", "1m", "--"]}
+JOB_CONTROL = {signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT}
+FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
+LAST = signal.SIGRTMAX
+SIGNALS = sorted(signal.valid_signals() - JOB_CONTROL - FAULTS - {signal.SIGKILL, signal.SIGCHLD, LAST})
+LISTENER = f"""
+import os, signal
+ours, theirs = os.pipe()
+os.set_blocking(theirs, False)
+signal.set_wakeup_fd(theirs)
+for number in {[*map(int, SIGNALS), int(LAST)]}:
+    signal.signal(number, lambda *_: None)
+os.system('{UP.replace("$$", "$PPID")}')
+while True:
+    print(f"got-{{os.read(ours, 1)[0]}}.", flush=True)
+"""
+"""Prints each signal that it gets."""
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +123,8 @@ def test_folder_is_private_and_goes(bench, cluster):
 def test_i15_daemon_holds_the_folder(bench):
     running = bench.start(f"echo $$ > first; {DAEMON} exit 3")
     until(lambda: has_exited(int((bench.home / "first").read_text())))
-    bench.outlast("300ms")
+    assert f"waiting for process {bench.pid} (sh)" in running.stderr.readline()
+    bench.outlast("2s")
     bench.finish()
     assert ended(running) == (3, "", "")
 
@@ -147,11 +167,44 @@ def test_refusal_lists_the_choices(bench, cluster, folder):
     assert f"you may use: {cluster.files}" in err
 
 
+@pytest.mark.parametrize("wrapper", ["run", pytest.param("exec", marks=long)])
+def test_signal_state_is_inherited(bench, wrapper):
+    caller = [
+        "import os, signal as s, sys",
+        "for each in s.SIGPIPE, s.SIGXFSZ: s.signal(each, s.SIG_DFL)",
+        "for each in s.SIGCHLD, s.SIGHUP, s.SIGTERM, s.SIGUSR1: s.signal(each, s.SIG_IGN)",
+        "s.pthread_sigmask(s.SIG_SETMASK, [s.SIGCHLD, s.SIGINT, s.SIGALRM])",
+        "os.execvp(sys.argv[1], sys.argv[1:])",
+    ]
+    direct, wrapped = (
+        ended(bench.spawn(sys.executable, "-c", "\n".join(caller), *under, "grep", "^Sig[BI]", "/proc/self/status"))
+        for under in ([], [*GARBAGETRUCK, *WRAPPERS[wrapper]])
+    )
+    assert wrapped == direct
+    assert direct[0] == 0
+
+
 @long
-def test_long_path_is_warned_of(bench, cluster):
-    code, _, err = bench.run("--dir", str(cluster.files / ("x" * 60)), "true")
-    assert (code, err.count("\n")) == (0, 1)
-    assert "sockets" in err
+@pytest.mark.parametrize("caller", ["", "trap '' INT QUIT; export LC_CTYPE=C; ulimit -Sn 200; umask 27; exec <&-;"])
+def test_process_state_is_inherited(bench, caller):
+    bench.variables = {name: bench.variables[name] for name in ("PATH", "GARBAGETRUCK_ENDPOINTS")}
+    show = "env | grep -Ev '^(TMP|TEMP|GARBAGETRUCK)' | sort; ls /proc/$$/fd; cat /proc/$$/limits; umask"
+    show = shlex.quote(f"{show}; exec grep '^Sig[BI]' /proc/self/status")
+    direct, wrapped = (ended(bench.spawn("sh", "-c", f"{caller} {under} sh -c {show}")) for under in ("", f"{G} run"))
+    assert wrapped == direct
+
+
+@long
+def test_path_too_long_for_chromium_is_warned_of(bench):
+    with tempfile.TemporaryDirectory(dir="/tmp") as root:  # pytest's folders are too long already
+        worker = bench.spawn(*GARBAGETRUCK, "worker", "host", "--root", root)
+        assert any("ready" in line for line in worker.stderr)
+        shortest = len(bench.run("--dir", root, "printenv", "TMPDIR")[1].strip())
+        for size, warnings in (62, 0), (63, 1):
+            code, out, err = bench.run("--dir", f"{root}/{'x' * (size - shortest - 1)}", "printenv", "TMPDIR")
+            assert (code, len(out.strip()), err.count("\n"), err.count("sockets")) == (0, size, warnings, warnings)
+        worker.terminate()
+        ended(worker)
 
 
 @long
@@ -194,7 +247,58 @@ def test_i15_slow_child_gets_one_sigterm_and_its_time(bench, how):
     running.terminate()
     bench.outlast("6s")
     bench.finish()
-    assert ended(running) == (143, "TERM\n", "")
+    assert ended(running)[:2] == (143, "TERM\n")
+
+
+def listening(bench, wrapper, *, under=()):
+    (bench.home / "listener").write_text(LISTENER)
+    running = bench.spawn(*GARBAGETRUCK, *WRAPPERS[wrapper], *under, sys.executable, "listener")
+    bench.until_up()
+    return running
+
+
+def family(pid):
+    """A process and its descendants."""
+    return [psutil.Process(pid), *psutil.Process(pid).children(recursive=True)]
+
+
+def received(running, receivers, numbers):
+    """Send signals, and return those that the command gets. `LAST` arrives after every signal that is passed on."""
+    for number in numbers:
+        for each in receivers:
+            each.send_signal(number)
+    lines = [running.stdout.readline() for _ in numbers]
+    running.send_signal(LAST)
+    while lines[-1] not in {"", f"got-{LAST}.\n"}:
+        lines.append(running.stdout.readline())
+    return sorted(int(each.strip("got-.\n")) for each in lines[:-1] if each)
+
+
+def test_each_signal_arrives_once(bench):
+    running = listening(bench, "run")
+    everybody = family(running.pid)
+    assert received(running, everybody, SIGNALS) == SIGNALS
+    assert received(running, everybody[:1], SIGNALS) == SIGNALS
+
+
+@long
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_signal_arrives_once_whoever_gets_it(bench, wrapper):
+    running = listening(bench, wrapper)
+    everybody, numbers = family(running.pid), [signal.SIGUSR1, signal.SIGALRM, signal.SIGTERM, signal.SIGWINCH]
+    ours = [each for each in everybody if each.pid != bench.pid]
+    by_name = [each for each in ours if "garbagetruck" in " ".join([each.name(), *each.cmdline()])]  # as with pkill
+    for receivers in everybody, everybody[::-1], by_name, ours[:1], ours[-2:-1]:
+        assert received(running, receivers, numbers) == numbers
+    for number, each in itertools.product(FAULTS, ours[1:]):
+        each.send_signal(number)
+    assert received(running, ours[:1], numbers) == numbers
+
+
+@long
+def test_sigterm_to_all_reaches_a_child_once(bench):
+    running = listening(bench, "run", under=["sh", "-c", '"$@" & wait', "sh"])
+    assert received(running, family(running.pid), [signal.SIGTERM]) == [signal.SIGTERM]
 
 
 @long
@@ -203,7 +307,7 @@ def test_signal_ends_what_the_command_left(bench, number):
     running = bench.start(f"echo $$ > first; {DAEMON}")
     until(lambda: not psutil.pid_exists(int((bench.home / "first").read_text())))
     running.send_signal(number)
-    assert ended(running) == (0, "", "")
+    assert ended(running)[:2] == (0, "")
     assert has_exited(bench.pid)
 
 
@@ -235,6 +339,25 @@ def test_i15_command_outlasts_an_outage(bench, cluster):
     bench.outlast("2s")
     bench.finish()
     assert ended(running) == (0, "", "")
+
+
+@long
+@pytest.mark.parametrize(("line", "ttl_s"), [("run", 2), ("lease exec job --resume", 8)], ids=["run", "exec"])
+def test_i15_stall_in_an_outage_spares_the_command(bench, cluster, line, ttl_s):
+    running = bench.spawn(*GARBAGETRUCK, *line.split(), "--ttl", f"{ttl_s}s", "--", "sh", "-c", f"{UP}; {WAIT}")
+    bench.until_up()
+    holder = psutil.Process(bench.pid).parent().parent()
+    cluster.signal("n1", signal.SIGSTOP)
+    try:
+        time.sleep(ttl_s)  # the outage, until the lease is in doubt
+        holder.suspend()
+        time.sleep(3)  # the stall
+        holder.resume()
+    finally:
+        cluster.signal("n1", signal.SIGCONT)
+    assert not has_exited(bench.pid)
+    (bench.home / "go").touch()
+    assert ended(running)[0] == 0
 
 
 @long
@@ -318,6 +441,23 @@ def test_ctrl_c_arrives_once(bench):
         shown = type_("\x03", "got-INT")
         bench.finish()
         assert (shown + type_("", "code-0")).count("got-INT") == 1
+
+
+@long
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.parametrize("leaves_job", [False, True])
+def test_signal_to_a_shells_job_arrives_once(bench, wrapper, leaves_job):
+    (bench.home / "listener").write_text(f"import os; os.setpgid(0, 0)\n{LISTENER}" if leaves_job else LISTENER)
+    with terminal(bench) as type_:
+        type_(f"{G} {shlex.join(WRAPPERS[wrapper])} {sys.executable} listener\n")
+        bench.until_up()
+        front = psutil.Process(bench.pid).parents()[2 if wrapper == "run" else 1]
+        for send, number in itertools.product([os.killpg, os.kill], [signal.SIGINT, signal.SIGTERM, signal.SIGWINCH]):
+            send(front.pid, number)
+            shown = type_("", f"got-{number}.")
+            front.send_signal(LAST)
+            assert (shown + type_("", f"got-{LAST}.")).count("got-") == 2
+        front.kill()
 
 
 @long

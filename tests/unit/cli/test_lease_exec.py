@@ -76,7 +76,7 @@ def cluster(monkeypatch) -> Cluster:
 
 
 async def hold(cluster, *argv, keep_resource=False, kill_after_s=60, acquire=None, resume=False):
-    leased = LeasedCommand(cluster, Invocation(timeout=5_000), argv, keep_resource, kill_after_s, resume=resume)
+    leased = LeasedCommand(cluster, Invocation(timeout=5_000), argv, kill_after_s, False, keep_resource, resume)
     return await leased.run((acquire or cluster.acquire)())
 
 
@@ -315,7 +315,7 @@ async def test_credentials_are_passed_only_on_request(cluster, monkeypatch, capf
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", "gtk_secret")
     monkeypatch.setenv("GARBAGETRUCK_TOKEN_FILE", file)
     argv = ("sh", "-c", "env; cat /proc/$PPID/environ /proc/$PPID/cmdline")
-    await LeasedCommand(cluster, Invocation(timeout=5_000, token_file=file), argv, False, 60, passes).run(
+    await LeasedCommand(cluster, Invocation(timeout=5_000, token_file=file), argv, pass_credentials=passes).run(
         cluster.acquire()
     )
     seen = capfd.readouterr().out
