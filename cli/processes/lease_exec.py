@@ -6,7 +6,7 @@
 """
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from typing_extensions import override
 
@@ -29,8 +29,8 @@ class LeasedCommand(WrappedCommand):
 
     keep_resource: bool = False
     resume: bool = False
-    asked: LeaseRequest | None = None
-    """As in `Holding`. It is read once the lease is acquired."""
+    asked: LeaseRequest = field(default_factory=lambda: LeaseRequest(resource=""))
+    """As in `Holding`. Set it when the lease is acquired."""
 
     @override
     def __post_init__(self) -> None:

@@ -5,13 +5,14 @@
   generation is gone, or that somebody ended the lease. Every other refusal is retried (I12).
 - A lease that was lost is released without keep, because its command may have stopped half-way.
 
-It must not know about processes.
+It must not know about processes. The client's `recovery` decides whether and how a lease is replaced.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from typing import NoReturn
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.cli.exits import Exit
@@ -19,10 +20,8 @@ from garbagetruck.cli.output.errors import exit_code
 from garbagetruck.cli.output.render import note
 from garbagetruck.client import Lease, LeaseRequest, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, Refused
-from garbagetruck.client.session.recovery import CLEANED_BEFORE, is_final, refuses_cleanup, was_cleaned
+from garbagetruck.client.session import recovery
 
-TOKEN_COUNTER_BITS = 40
-"""The bits of a fencing token below its incarnation."""
 RENEW_SHARE = 1 / 3
 """The lease is renewed when this share of its TTL is over, so that there are two more tries."""
 RETRY_DELAY_S_MIN = 0.1
@@ -39,7 +38,7 @@ class Holding:
     lease: Lease
     timeout_s: float
     resume: bool
-    asked: LeaseRequest | None = None
+    asked: LeaseRequest
     """Has the cleanup and the grace, which a restored cluster may lack."""
     on_change: Callable[[], None] = field(default=lambda: None)
     """Called after each renewal, and at the loss."""
@@ -91,42 +90,30 @@ class Holding:
 
     async def _take_back(self, end: LeaseEnded | LeaseNotFound) -> None:
         """Replace a lease that has ended, or raise. The error is final if `_ended` is set then."""
-        old, is_unknown = self.lease, isinstance(end, LeaseNotFound)
-        if not (self.resume and old.generation and (is_unknown or end.metadata.get("end_reason") == "expired")):
-            self._end(end.message)
-            raise end
-        is_restored = is_unknown and int(end.metadata.get("incarnation", 0)) > old.fencing_token >> TOKEN_COUNTER_BITS
-        if is_restored and await was_cleaned(self.truck.resources, old, None):
-            self._end(CLEANED_BEFORE)
-            raise end
-        why = "a restore lost it" if is_restored else "it expired"
-        (answer,) = await self.truck.acquire_many([self._request(is_restored=is_restored)])
+        old = self.lease
+        request = recovery.replacement(old, self.asked, end, recovery.follows_restore(end, old))
+        if not (self.resume and old.generation and request):
+            self._end(end.message, end)
+        if await recovery.was_cleaned(self.truck.resources, old, request, None):
+            self._end(recovery.CLEANED_BEFORE, end)
+        (answer,) = await self.truck.acquire_many([replace(request, holder=old.holder, ttl=old.ttl, renewed=True)])
         if isinstance(answer, GarbageTruckError):
-            if is_final(answer):
-                self._end(f"{why}, and it cannot be taken back: {answer.message}")
-            elif is_restored and refuses_cleanup(answer):
-                self.asked = None
+            asked = recovery.after_refusal(self.asked, answer, is_expiry=request.existing, resumes=True)
+            if isinstance(asked, str):
+                self._end(asked, answer)
+            self.asked = asked
             raise answer
         self.lease = answer
-        if answer.generation != old.generation and not is_restored:
-            self.lose("it expired, and an older node cannot say whether the resource is still the same")
-            return
-        what = "was lost in a restore" if is_restored else "had expired"
-        note(f"the lease {what}; {old.resource} is taken back as lease {answer.id}")
+        if reason := recovery.loss_despite_grant(request.generation, answer.generation):
+            self.lose(reason)
+        else:
+            what = "had expired" if request.existing else "was lost in a restore"
+            note(f"the lease {what}; {answer.resource} is taken back as lease {answer.id}")
 
-    def _request(self, *, is_restored: bool) -> LeaseRequest:
-        """A node that ignores `generation` creates nothing, either: that request needs the resource."""
-        old = self.lease
-        same = LeaseRequest(resource=old.resource, holder=old.holder, ttl=old.ttl, labels=old.labels, renewed=True)
-        if not is_restored:
-            return replace(same, existing=True, generation=old.generation)
-        if self.asked is not None and not (old.kept or old.contains_kept):  # a restore may lose that keep, too
-            same = replace(same, cleanup=self.asked.cleanup, grace=self.asked.grace)
-        return replace(same, lost_generation=old.generation)
-
-    def _end(self, reason: str) -> None:
+    def _end(self, reason: str, error: GarbageTruckError) -> NoReturn:
         self._ended = True
         self.lose(reason)
+        raise error
 
     async def release(self) -> int | None:
         """Release the lease without keep. Returns an exit code if it turns out to be lost."""

@@ -3,21 +3,25 @@
 - A lease that a restore lost is *registered anew*, with its cleanup, grace and labels (docs/decisions/0024).
 - With `resume`, the resource of a lease whose session expired is *taken back*. The cluster grants that only for the
   same generation, and only if nothing of it can have been deleted (docs/decisions/0036).
-- Either gives the lease a new id and a higher fencing token. Neither sends `unkeep`.
+- Either gives the lease a new id and a higher fencing token. Neither sends `unkeep`, because somebody may have kept
+  the target since.
 - Any other lease that has ended is lost, with the reason. So is one that can never be acquired again. With `resume`,
   every refusal that may pass is retried (I12).
 - Interrupted work can be repeated from the beginning.
+
+The functions decide about one lease. `lease exec` calls them for its lease, which has no session.
 """
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import compress
 
 from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
 from garbagetruck.client.calls.services import Resources
-from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer
+from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer, incarnation_of_refusal
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL
 from garbagetruck.client.connection.failures import error_of_status
@@ -48,9 +52,13 @@ from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2
 
 READS_AT_ONCE_MAX = 32
+TOKEN_COUNTER_BITS = 40
+"""The bits of a fencing token below its incarnation."""
 
 NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
 """Refusals that do not concern the lease, so the whole recovery is retried."""
+GONE_OR_FOREIGN = (NotFound, TargetInUse, TargetOverlaps)
+"""Refusals that say that the holder's thing is gone, or belongs to another resource."""
 
 SESSION_EXPIRED = "session_expired"
 """The `end_reason` of a lease whose session expired."""
@@ -78,40 +86,36 @@ class Recovery:
         wanted = [each for each in leases if each.is_wanted]
         failure: GarbageTruckError | None = None
         for batch in batched(wanted, BATCH_ITEMS_MAX):
-            restored, expired = await self._missing(batch)
-            if expired and self.leaked:  # an attempt that got no answer may have used up a comeback
-                await self.leaked.release(self.within_s())
-            requests = {each: _anew(each) for each in await self._not_cleaned(restored)}
-            failure = await self._acquire({each: _back(each) for each in expired} | requests) or failure
+            requests = await self._missing(batch)
+            if self.leaked and any(each.generation for each in requests.values()):
+                await self.leaked.release(self.within_s())  # an attempt that got no answer may have used up a comeback
+            await self._drop_cleaned(requests)
+            failure = await self._acquire(requests) or failure
         if failure is not None:
             raise failure
 
-    async def _missing(self, leases: Sequence[TrackedLease]) -> tuple[list[TrackedLease], list[TrackedLease]]:
-        """Renew one batch. Returns the leases to register anew, and those to take back."""
+    async def _missing(self, leases: Sequence[TrackedLease]) -> dict[TrackedLease, LeaseRequest]:
+        """Renew one batch. Returns the request for each lease that has to be replaced."""
         answer = await LeaseCalls(self.caller).renew_many([each.lease.id for each in leases], 0.0, self.within_s())
         incarnation = incarnation_of_answer(answer.message)
         refused = {each.index: error_of_status(each.status) for each in answer.message.errors}
-        restored: list[TrackedLease] = []
-        expired: list[TrackedLease] = []
+        requests: dict[TrackedLease, LeaseRequest] = {}
         for position, tracked in enumerate(leases):
-            error = refused.get(position)
-            if error is None:
+            if (error := refused.get(position)) is None:
                 tracked.incarnation = incarnation
-            elif isinstance(error, PermissionDenied | Unauthenticated | Unavailable):
+                continue
+            if isinstance(error, PermissionDenied | Unauthenticated | Unavailable):
                 raise error  # it may be alive, so the check is repeated
-            elif isinstance(error, LeaseNotFound) and incarnation.follows(tracked.incarnation):
-                restored.append(tracked)
-            elif self.resumes and self._has_expired(tracked, error):
-                expired += [tracked] if self._can_take_back(tracked) else []
+            request = replacement(tracked.lease, tracked.asked, error, incarnation.follows(tracked.incarnation))
+            is_forgotten = isinstance(error, LeaseNotFound) and tracked.lease.session_id == self.session_id
+            if request and not request.existing:
+                requests[tracked] = request
+            elif request and self.resumes and not is_forgotten:
+                requests |= {tracked: request} if self._can_take_back(tracked) else {}
             elif not tracked.leaving:
                 forgotten = "the cluster does not know it any more: it ended a while ago"
                 lose(tracked, forgotten if isinstance(error, LeaseNotFound) else error.message)
-        return restored, expired
-
-    def _has_expired(self, tracked: TrackedLease, error: GarbageTruckError) -> bool:
-        if isinstance(error, LeaseNotFound):
-            return tracked.lease.session_id != self.session_id
-        return error.metadata.get("end_reason") == SESSION_EXPIRED
+        return requests
 
     def _can_take_back(self, tracked: TrackedLease) -> bool:
         lease = tracked.lease
@@ -122,23 +126,13 @@ class Recovery:
             lose(tracked, "its session expired, and only a cluster of version 0.3 can give its resource back")
         return bool(lease.generation)
 
-    async def _not_cleaned(self, leases: Sequence[TrackedLease]) -> list[TrackedLease]:
-        """Drop the leases whose resource was cleaned: an acquire would start a new generation of it."""
-        left: list[TrackedLease] = []
-        for batch in batched(leases, READS_AT_ONCE_MAX):
-            answers = await asyncio.gather(*(self._was_cleaned(each) for each in batch))
-            for tracked, is_cleaned in zip(batch, answers, strict=True):
-                if is_cleaned:
-                    lose(tracked, CLEANED_BEFORE)
-                else:
-                    left.append(tracked)
-        return left
-
-    async def _was_cleaned(self, tracked: TrackedLease) -> bool:
-        """A ticket gives no right to read its resource, and none to start a new generation."""
-        with suppress(*(PermissionDenied,) if tracked.asked.ticket else ()):
-            return await was_cleaned(Resources(self.caller), tracked.lease, self.within_s())
-        return False
+    async def _drop_cleaned(self, requests: dict[TrackedLease, LeaseRequest]) -> None:
+        resources = Resources(self.caller)
+        for batch in batched(list(requests), READS_AT_ONCE_MAX):
+            reads = (was_cleaned(resources, each.lease, requests[each], self.within_s()) for each in batch)
+            for tracked in compress(batch, await asyncio.gather(*reads)):
+                lose(tracked, CLEANED_BEFORE)
+                del requests[tracked]
 
     async def _acquire(self, asked: dict[TrackedLease, LeaseRequest]) -> GarbageTruckError | None:
         """Returns an error if a lease has to be retried."""
@@ -168,9 +162,9 @@ class Recovery:
         """Record a new lease. Returns an error if it has to be retried."""
         if self.resumes and lease.end_reason == SESSION_EXPIRED:  # the first answer to a request that was repeated
             return Unavailable(f"session {self.session_id} expired before its leases were acquired again")
-        if item.generation and lease.generation != item.generation:
+        if reason := loss_despite_grant(item.generation, lease.generation):
             self.leaked.lease_ids.append(lease.id)
-            lose(tracked, "its session expired, and an older node could not say whether the resource is still the same")
+            lose(tracked, reason)
         else:
             self.take(tracked, lease)
             tracked.incarnation = incarnation
@@ -182,56 +176,65 @@ class Recovery:
         """Record that a lease is lost. Returns the error if it has to be retried instead."""
         if isinstance(error, OutcomeUnknown):
             self.leaked.add_acquires(item.request_id)
-        elif isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
-            tracked.asked = replace(tracked.asked, cleanup=None)  # it became permanent, and can be held without one
-        elif self.resumes and tracked.asked.cleanup and not item.generation and refuses_cleanup(error):
-            logger.warning("%r is leased again without its cleanup: %s", tracked.lease.resource, error.message)
-            tracked.asked = replace(tracked.asked, cleanup=None)
-        elif isinstance(error, NOT_ABOUT_THE_LEASE):
-            pass
-        elif is_final(error) if self.resumes else isinstance(error, Refused):
-            why = "its session expired" if item.generation else "the restored cluster did not know it"
-            lose(tracked, f"{why}, and it could not be acquired again: {error.message}")
+        asked = after_refusal(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
+        if isinstance(asked, str):
+            lose(tracked, asked)
             return None
+        if tracked.asked.cleanup and not asked.cleanup and "kept_by" not in error.metadata:
+            logger.warning("%r is leased again without its cleanup: %s", tracked.lease.resource, error.message)
+        tracked.asked = asked
         return error
 
 
-def is_final(error: GarbageTruckError) -> bool:
-    """Whether this refusal of an acquire says that the holder's thing is gone, or belongs to another resource."""
-    if isinstance(error, ResourceBeingCleaned):
-        return "until_ms" not in error.metadata  # an embargo ends
-    return isinstance(error, NotFound | TargetInUse | TargetOverlaps)
+def follows_restore(end: GarbageTruckError, lease: Lease) -> bool:
+    """Whether a refusal comes from a later incarnation than the lease. A session knows this from its heartbeats."""
+    return incarnation_of_refusal(end).number > lease.fencing_token >> TOKEN_COUNTER_BITS
 
 
-def refuses_cleanup(error: GarbageTruckError) -> bool:
-    """Whether a restored cluster may grant the lease without its cleanup, which still protects the name."""
-    return isinstance(error, CleanupConflict | InvalidArgument)
+def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_later: bool) -> LeaseRequest | None:
+    """The request for a lease that was refused with `end`, perhaps by a later incarnation. None: somebody ended it.
 
-
-async def was_cleaned(resources: Resources, lease: Lease, timeout: float | None) -> bool:
-    """Whether a restored cluster has cleaned the lease's resource. A lower token belongs to an earlier generation."""
-    try:
-        found = await resources.get(lease.resource, timeout=timeout)
-    except ResourceNotFound:
-        return False
-    is_earlier = 0 < found.fencing_token < (lease.generation or lease.fencing_token)
-    return found.state is ResourceState.CLEANED and not is_earlier
-
-
-def _anew(tracked: TrackedLease) -> LeaseRequest:
-    """Without `existing`: a restore may have lost the resource, too, and a reader may return before the writer.
-
-    Without `unkeep`: somebody may have kept the target since.
+    It has `existing` after an expiry, so that an older node, which ignores `generation`, creates no resource. It lacks
+    `existing` after a restore, which may have lost the resource, too, or the keep of its target.
     """
-    return replace(tracked.asked, existing=False, generation=0, unkeep=False, lost_generation=tracked.lease.generation)
+    asked = replace(asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0)
+    if isinstance(end, LeaseNotFound) and is_later:
+        cleanup = None if lease.kept or lease.contains_kept else asked.cleanup
+        return replace(asked, existing=False, cleanup=cleanup, lost_generation=lease.generation)
+    if isinstance(end, LeaseNotFound) or end.metadata.get("end_reason") in {SESSION_EXPIRED, "expired"}:
+        return replace(asked, existing=True, cleanup=None, grace=None, generation=lease.generation)
+    return None
 
 
-def _back(tracked: TrackedLease) -> LeaseRequest:
-    """`existing` keeps an older node, which ignores `generation`, from creating the resource."""
-    lease, asked = tracked.lease, tracked.asked
-    return LeaseRequest(
-        resource=lease.resource, labels=asked.labels, existing=True, generation=lease.generation, ticket=asked.ticket
-    )
+async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest, timeout: float | None) -> bool:
+    """Whether a restored cluster has cleaned the resource, so that `request` would start a new generation of it."""
+    # A ticket gives no right to read its resource, and none to start a new generation.
+    with suppress(ResourceNotFound, *(PermissionDenied,) if request.ticket else ()):
+        if not request.existing:
+            found = await resources.get(lease.resource, timeout=timeout)
+            is_earlier_generation = 0 < found.fencing_token < (lease.generation or lease.fencing_token)
+            return found.state is ResourceState.CLEANED and not is_earlier_generation
+    return False
+
+
+def loss_despite_grant(asked_generation: int, generation: int) -> str:
+    """Why a new lease does not replace the old one. Empty if it does."""
+    is_same = asked_generation in {0, generation}
+    return "" if is_same else "it expired, and an older node could not say whether the resource is still the same"
+
+
+def after_refusal(asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool) -> LeaseRequest | str:
+    """What to ask for after a replacement was refused, or why the lease is lost."""
+    if isinstance(error, CleanupConflict) and "kept_by" in error.metadata:
+        return replace(asked, cleanup=None)  # it became permanent, and can be held without one
+    if resumes and not is_expiry and isinstance(error, CleanupConflict | InvalidArgument):
+        return replace(asked, cleanup=None, grace=asked.grace if asked.cleanup else None)  # it still protects the name
+    is_cleaned = isinstance(error, ResourceBeingCleaned) and "until_ms" not in error.metadata  # an embargo ends
+    is_final = is_cleaned or isinstance(error, GONE_OR_FOREIGN if resumes else Refused)
+    if not is_final or isinstance(error, NOT_ABOUT_THE_LEASE):
+        return asked
+    why = "it expired" if is_expiry else "the restored cluster did not know it"
+    return f"{why}, and it could not be acquired again: {error.message}"
 
 
 def lose(tracked: TrackedLease, reason: str) -> None:
