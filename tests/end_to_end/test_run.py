@@ -269,9 +269,8 @@ def received(running, receivers, numbers):
             each.send_signal(number)
     lines = [running.stdout.readline() for _ in numbers]
     running.send_signal(LAST)
-    while lines[-1] not in {"", f"got-{LAST}.\n"}:
-        lines.append(running.stdout.readline())
-    return sorted(int(each.strip("got-.\n")) for each in lines[:-1] if each)
+    lines += itertools.takewhile(f"got-{LAST}.\n".__ne__, running.stdout)
+    return sorted(int(each.strip("got-.\n")) for each in lines if each)
 
 
 def test_each_signal_arrives_once(bench):
@@ -297,8 +296,11 @@ def test_signal_arrives_once_whoever_gets_it(bench, wrapper):
 
 @long
 def test_sigterm_to_all_reaches_a_child_once(bench):
-    running = listening(bench, "run", under=["sh", "-c", '"$@" & wait', "sh"])
-    assert received(running, family(running.pid), [signal.SIGTERM]) == [signal.SIGTERM]
+    running = listening(bench, "run", under=["sh", "-c", 'setsid "$@" & wait', "sh"])
+    for each in family(running.pid):
+        each.terminate()
+    assert "waiting for process" in running.stderr.readline()  # by now a second signal would have been sent
+    assert received(running, [], []) == [signal.SIGTERM]
 
 
 @long
