@@ -50,8 +50,9 @@ while True:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with LocalCluster(tmp_path_factory.mktemp("r") / "c", nodes=1) as local:
+def cluster():
+    """Not in one of pytest's folders, whose paths are so long that `run` warns."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as home, LocalCluster(Path(home) / "c", nodes=1) as local:
         Line(local)("namespace set --no-brake --yes")
         yield local
 
@@ -195,16 +196,11 @@ def test_process_state_is_inherited(bench, caller):
 
 
 @long
-def test_path_too_long_for_chromium_is_warned_of(bench):
-    with tempfile.TemporaryDirectory(dir="/tmp") as root:  # pytest's folders are too long already
-        worker = bench.spawn(*GARBAGETRUCK, "worker", "host", "--root", root)
-        assert any("ready" in line for line in worker.stderr)
-        shortest = len(bench.run("--dir", root, "printenv", "TMPDIR")[1].strip())
-        for size, warnings in (62, 0), (63, 1):
-            code, out, err = bench.run("--dir", f"{root}/{'x' * (size - shortest - 1)}", "printenv", "TMPDIR")
-            assert (code, len(out.strip()), err.count("\n"), err.count("sockets")) == (0, size, warnings, warnings)
-        worker.terminate()
-        ended(worker)
+def test_path_too_long_for_chromium_is_warned_of(bench, cluster):
+    shortest = len(bench.run("printenv", "TMPDIR")[1].strip())
+    for size, warnings in (62, 0), (63, 1):
+        code, out, err = bench.run("--dir", str(cluster.files / ("x" * (size - shortest - 1))), "printenv", "TMPDIR")
+        assert (code, len(out.strip()), err.count("\n"), err.count("sockets")) == (0, size, warnings, warnings)
 
 
 @long
