@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 import typer
@@ -56,10 +57,9 @@ def fail(problem: object, code: Exit = Exit.REFUSED) -> NoReturn:
 
 def note(*lines: str) -> None:
     """Print to stderr, and ignore a failure to do so. A newline within a line is escaped."""
-    try:
-        print("\n".join(map(printable, lines)), file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
-    except OSError:
-        return
+    if sys.stderr is not None:  # it was closed, and `print` would take standard output
+        with suppress(OSError):
+            print("\n".join(map(printable, lines)), file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
 
 
 def say(text: str, end: str = "\n") -> None:

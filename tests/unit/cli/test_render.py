@@ -93,3 +93,9 @@ def test_change_prints_sentence_or_data_by_format(capsys: pytest.CaptureFixture[
     reported = capsys.readouterr()
     assert reported.err == "held a\n"
     assert reported.out.splitlines() == ["h1", json.dumps(fields)]
+
+
+def test_note_without_standard_error_prints_nothing(capsys, monkeypatch):
+    monkeypatch.setattr("sys.stderr", None)
+    note("a warning")
+    assert capsys.readouterr().out == ""
