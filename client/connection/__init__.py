@@ -14,7 +14,7 @@ This module sends a call, and retries it on other nodes while that is safe and t
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from copy import copy
 from dataclasses import dataclass
 from traceback import clear_frames
@@ -375,8 +375,8 @@ class Connection:
 
     async def listen(
         self, select: ServerStream[RequestT, ResponseT], request: RequestT, on_message: Callable[[], None]
-    ) -> None:
-        """Read a stream from the current node until it ends or fails. That has no effect on the choice of node.
+    ) -> str:
+        """Read a stream from the current node, and return the reason of its failure, if any. It selects no other node.
 
         It has no timeout, which would end a healthy stream after each stall of this process. Use it inside `run`.
         """
@@ -384,9 +384,12 @@ class Connection:
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
         endpoint.streams.add(call)
         try:
-            with suppress(grpc.aio.AioRpcError):
-                async for _ in call:
-                    on_message()
+            async for _ in call:
+                on_message()
+        except grpc.aio.AioRpcError as failure:
+            return error_of_call(failure).reason
+        else:
+            return ""
         finally:
             call.cancel()
             endpoint.streams.discard(call)

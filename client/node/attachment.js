@@ -10,6 +10,7 @@ const ATTACH_LEVEL = 10;
 const STREAMS_PER_CONNECTION_MAX = 50; // proxies allow about 100, and heartbeats must never wait behind streams
 const LASTING_MS_MIN = 1000; // a stream that breaks sooner hurries no heartbeat, or the two would chase each other
 const REFUSED_PAUSE_MS = 30_000;
+const NO_ROOM_PAUSE_MS = 300_000; // thousands of sessions may be waiting for room at a node
 const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
 
 /** For each channel of calls: `{ client, streams }` of itself, and then of its spare connections. */
@@ -54,7 +55,7 @@ class Attachment {
     const [client, giveBack] = takeRoom(way);
     const [openedMs, { signal }] = [performance.now(), stream.cancel];
     const how = { chosen: client, signal, firstMsMax: SILENCE_MS_MAX, silenceMsMax: SILENCE_MS_MAX };
-    let isRefused = false;
+    let pauseMs = 0;
     try {
       for await (const _ of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
         if (signal.aborted) break;
@@ -63,10 +64,11 @@ class Attachment {
         onCounting();
       }
     } catch (error) {
-      isRefused = this.#counting !== stream && (error.kind !== "unavailable" || error.reason === "OVERLOADED");
+      if (error.reason === "OVERLOADED") pauseMs = NO_ROOM_PAUSE_MS;
+      else if (this.#counting !== stream && error.kind !== "unavailable") pauseMs = REFUSED_PAUSE_MS;
     }
     giveBack();
-    stream.retryAtMs = performance.now() + (isRefused ? REFUSED_PAUSE_MS : 0);
+    stream.retryAtMs = performance.now() + pauseMs;
     if (!signal.aborted && performance.now() - openedMs > LASTING_MS_MIN) this.#onBreak();
   }
 

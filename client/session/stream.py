@@ -21,6 +21,8 @@ HEALTHY_S_MIN = 1.0
 """A stream that ends sooner has failed."""
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 30.0
+NO_ROOM_S = 300.0
+"""The pause after a node had no room for the stream. Thousands of sessions may be waiting for that."""
 CANCEL_S = 0.01
 """gRPC's threads need a moment to finish a cancelled call, and do not say when they have."""
 
@@ -81,9 +83,10 @@ class Stream:
                 self._cancel(but=reader)
 
         request = self._caller.request(AttachSessionRequest, session_id=self._session_id)
+        connection, reason = self._caller.connection, ""
         try:
-            if self._caller.connection.is_open:
-                await self._caller.connection.listen(lambda stubs: stubs.session.AttachSession, request, note_message)
+            if connection.is_open:
+                reason = await connection.listen(lambda stubs: stubs.session.AttachSession, request, note_message)
         finally:
             answered.set()
         if route != self._route:
@@ -93,7 +96,7 @@ class Stream:
             self._backoff.reset()
             self._state.hurry()  # a heartbeat finds a node that works
         else:
-            self._retry_at_s = loop.time() + self._backoff.next_s()
+            self._retry_at_s = loop.time() + (NO_ROOM_S if reason == "OVERLOADED" else self._backoff.next_s())
 
     def _cancel(self, *, but: asyncio.Task[None] | None) -> None:
         for reader in self._readers - {but}:

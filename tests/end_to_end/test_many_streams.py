@@ -10,7 +10,7 @@ import pytest
 from grpc import aio
 
 from garbagetruck.base.batching import batched
-from garbagetruck.client.session.stream import RETRY_S_MAX
+from garbagetruck.client.session.stream import NO_ROOM_S
 from garbagetruck.v1 import lease_pb2, lease_pb2_grpc, session_pb2, session_pb2_grpc
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 
@@ -55,7 +55,7 @@ async def attach(channel, ids):
 async def retry(groups):
     """As the clients beyond the node's limit do."""
     for group in itertools.cycle(groups):
-        await asyncio.gather(attach(*group), asyncio.sleep(RETRY_S_MAX / len(groups)))
+        await asyncio.gather(attach(*group), asyncio.sleep(NO_ROOM_S / len(groups)))
 
 
 async def cost(node):

@@ -82,7 +82,7 @@ async def test_stream_follows_a_new_token(tmp_path, clock):
 
 
 async def test_refused_stream_is_rarely_tried_again(clock, monkeypatch):
-    monkeypatch.setattr("garbagetruck.client.session.stream.RETRY_S_MIN", 30.0)
+    monkeypatch.setattr("garbagetruck.client.session.stream.RETRY_S_MIN", 0.0)
     async with (
         stand(ApiLimits(streams_max=0)) as api,
         connect(f"127.0.0.1:{api.port}", world=world(clock)) as truck,
