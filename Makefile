@@ -109,8 +109,9 @@ pytest: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## every test but the long o
 unit: $(DEVELOPMENT) ## the tests in tests/unit
 	$(BIN)/python -m pytest tests/unit -m "not long"
 
-deploy-check: $(DEVELOPMENT) $(PROGRAMS) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## deployments, installation, every Python
-	$(BIN)/python -m pytest tests/deploy $(PYTEST)
+# PYTEST=tests/hosts runs only the host programs.
+deploy-check: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) $(VENV)/.deploy-installed $(DEPLOY_PROGRAMS) ## deployments, installation, every Python, host programs
+	$(BIN)/python -m pytest --override-ini testpaths="tests/deploy tests/hosts" $(PYTEST)
 
 # ---- Environment -----------------------------------------------------------------------------------------------------
 

@@ -39,7 +39,7 @@ os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -o tmp_p
 SEED_VARIABLE = "GARBAGETRUCK_TEST_SEED"
 
 _TESTS = Path(__file__).parent
-_ORDER = ("end_to_end", "deploy", "integration", "contract", "released", "simulation", "architecture", "unit")
+_ORDER = ("end_to_end", "deploy", "hosts", "integration", "contract", "released", "simulation", "architecture", "unit")
 """Tests that wait start first. Short ones that only compute come last, and keep every core busy to the end."""
 
 # The machine that runs the tests may be busy, so that no example has a deadline; a failure prints how to repeat it.
@@ -120,6 +120,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if durations.is_slow(item.nodeid, slow):
             item.add_marker("slow")
+        if parts[item.path][0] == "hosts":  # only `make deploy-check` runs them
+            item.add_marker("long")
+            item.add_marker("deploy")
         if "seed" in item.fixturenames or is_hypothesis_test(item.obj):
             item.add_marker("randomized")
         if item.get_closest_marker("xdist_group") is None:
@@ -147,7 +150,7 @@ def pytest_terminal_summary(terminalreporter):
 
 def _group(parts: tuple[str, ...]) -> str:
     match parts[0]:
-        case "end_to_end" | "deploy":  # two clusters on two cores starve each other
+        case "end_to_end" | "deploy" | "hosts":  # two clusters on two cores starve each other
             return "clusters"
         case "contract" | "released":  # they share a PostgreSQL server
             return "storage"

@@ -1,0 +1,65 @@
+"""I15 with the default TTL and grace, while a native call holds the GIL. The cases run side by side."""
+
+import signal
+import time
+
+import pytest
+
+from tests.hosts.holders import GRACE_S, TTL_S, Holder, finish, haproxy, side_by_side
+from tests.hosts.site import Site
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.timeout(400)
+
+CALL_S = 120
+ROUTES = ("direct", "tcp", "http")
+GONE_S_MAX = {"SIGKILL": TTL_S + GRACE_S + 2, "SIGSTOP": TTL_S + GRACE_S + 2 + 30}
+
+
+def in_native_call(site, route, how):
+    holder = Holder(site, site.cluster.endpoints if route == "direct" else haproxy(site, route), how)
+    holder.until_waiting()
+    return holder
+
+
+def outlast_call(site, route, how):
+    holder = in_native_call(site, route, how)
+    site.outlast(CALL_S - GRACE_S)
+    finish(holder)
+
+
+def end_during_call(site, route, signal_name):
+    holder = in_native_call(site, route, "at_once")
+    site.outlast(TTL_S + 5)
+    assert holder.folder.exists()
+    assert site.is_waited_at("gate")
+    holder.process.send_signal(signal.Signals[signal_name])
+    signalled_s = time.monotonic()
+    until(lambda: not holder.folder.exists(), CALL_S)
+    return time.monotonic() - signalled_s
+
+
+@pytest.fixture(scope="module")
+def outcomes(request, unbraked, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("native")
+
+    def run(**case):
+        with Site(unbraked, folder / "-".join(case.values())) as site:
+            return (outlast_call if "how" in case else end_during_call)(site, **case)
+
+    with side_by_side(request, run) as futures:
+        yield futures
+
+
+@pytest.mark.parametrize("how", ["at_once", "idle_within_block", "idle_before_block"])
+@pytest.mark.parametrize("route", ROUTES)
+def test_i15_folder_outlasts_call_of_two_minutes(request, outcomes, route, how):
+    outcomes[request.node.name].result()
+
+
+# An HTTP/2 proxy answers the node's pings itself, and so keeps the stream of a frozen program for up to an hour.
+@pytest.mark.parametrize(
+    ("route", "signal_name"), [*((each, "SIGKILL") for each in ROUTES), ("direct", "SIGSTOP"), ("tcp", "SIGSTOP")]
+)
+def test_folder_goes_after_signal_during_call(request, outcomes, route, signal_name):
+    assert outcomes[request.node.name].result() <= GONE_S_MAX[signal_name]
