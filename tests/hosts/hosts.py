@@ -37,6 +37,9 @@ class Driver:
         self.send(order)
         return order
 
+    def until_ended(self, order, *endings):
+        return self.site.until_ended(order, *endings)
+
 
 class Web(Driver):
     def __init__(self, host, site):
@@ -53,6 +56,10 @@ class Web(Driver):
             connection.sendall(f"GET /{order} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n".encode())
             self._connections[order] = connection
             until(lambda: self.site.ledger()[order] or _is_closed(self._connections[order]), PATIENCE_S)
+
+    def until_ended(self, order, *endings):
+        with self._connections[order]:  # gunicorn waits for the reader to close
+            return super().until_ended(order, *endings)
 
     def abort(self, order):
         """The reader leaves, and resets the connection."""

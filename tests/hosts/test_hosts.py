@@ -39,7 +39,7 @@ def serve(driver, job):
         if job == "wait":
             until(lambda: driver.site.is_waited_at(order))
         driver.abort(order)
-    facts = driver.site.until_ended(order, *ENDINGS[job])
+    facts = driver.until_ended(order, *ENDINGS[job])
     assert job != "abandon" or facts["thread"] == CLIENT_THREAD
     return facts["pid"]
 
@@ -78,7 +78,7 @@ def hold_the_gil(driver):
     order, _ = begin_waiting(driver, "hold_gil")
     driver.site.outlast(TTL_S + 1)
     driver.site.open_gate(order)
-    driver.site.until_ended(order, "completed")
+    driver.until_ended(order, "completed")
 
 
 def abandon_in_lasting_workers(driver):
@@ -101,7 +101,7 @@ def test_i15_blocks_survive_host(site, name):
     serve_until_recycled(driver)
     hold_the_gil(driver)
     site.open_gate(bystander)
-    site.until_ended(bystander, "completed")
+    driver.until_ended(bystander, "completed")
     abandon_in_lasting_workers(driver)
     assert driver.process.poll() is None
     assert ("import" in site.ledger()) == driver.host.block_at_import
@@ -114,7 +114,7 @@ def test_unfit_host_is_refused_at_once(site, name):
     assert advice in WORKING[instead].command
     driver = host.started_at(site)
     for kind in ("temp_dir", "temp_file", "own_client"):
-        facts = site.until_ended(driver.submit(f"complete-{kind}"), "RuntimeError")
+        facts = driver.until_ended(driver.submit(f"complete-{kind}"), "RuntimeError")
         assert facts["ended_s"] - facts["began_s"] < REFUSAL_S_MAX
         assert cause in facts["message"]
         assert advice in facts["message"]
