@@ -11,6 +11,7 @@ from tests.support.waiting import until
 
 TTL_S = 10
 GRACE_S = 2
+DELETED = "a folder was deleted within its block"
 HAPROXY = """
 global
     maxconn 200
@@ -41,13 +42,12 @@ class Holder:
 
 
 def finish(*holders):
-    """Their blocks must complete, and then their folders must go."""
+    """Their blocks must complete."""
     for each in holders:
-        assert each.folder.exists()
+        assert each.folder.exists(), DELETED
         each.site.open_gate("gate")
     for each in holders:
-        assert each.process.wait(PATIENCE_S) == 0
-        each.site.until_nothing_is_left()
+        assert each.process.wait(PATIENCE_S) == 0, "a block has failed"
 
 
 def haproxy(site, mode):

@@ -132,8 +132,8 @@ class Host:
 
 
 def uvicorn(application, *aborts):
-    # By default uvicorn kills a worker whose GIL is held for five seconds.
-    flags = f"--workers 2 --limit-max-requests {JOBS_PER_WORKER} --timeout-worker-healthcheck 120"
+    # By default uvicorn kills a worker whose GIL is held for five seconds. It may wait as long for one that has ended.
+    flags = f"--workers 2 --limit-max-requests {JOBS_PER_WORKER} --timeout-worker-healthcheck 20"
     return Host(Web, f"uvicorn {APPS}.{application} --host 127.0.0.1 --port {{port}} {flags}", aborts)
 
 

@@ -64,7 +64,7 @@ class Site(ExitStack):
     def until_nothing_is_left(self):
         with suppress(AssertionError):
             until(lambda: not self.left(), PATIENCE_S)
-        assert self.left() == []
+        assert not self.left(), f"these things are left: {self.left()}"
 
     def outlast(self, ttl_s):
         """Wait until the cluster has deleted a file whose lease begins now, and is never renewed."""

@@ -26,6 +26,7 @@ def outlast_call(site, route, how):
     holder = in_native_call(site, route, how)
     site.outlast(CALL_S - GRACE_S)
     finish(holder)
+    site.until_nothing_is_left()
 
 
 def end_during_call(site, route, signal_name):
