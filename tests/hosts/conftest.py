@@ -1,4 +1,6 @@
-"""The cluster that the host programs share, and a place for each program."""
+"""The cluster that the host programs share, and a site for each of them."""
+
+from itertools import count
 
 import pytest
 
@@ -18,7 +20,7 @@ def unbraked(tmp_path_factory):
         yield cluster
 
 
-@pytest.fixture
-def site(unbraked, tmp_path_factory):
-    with Site(unbraked, tmp_path_factory.mktemp("site")) as made:  # a short path, for the hosts' Unix sockets
-        yield made
+@pytest.fixture(scope="package")
+def new_site(unbraked, tmp_path_factory):
+    folder, numbers = tmp_path_factory.mktemp("sites"), count()
+    return lambda: Site(unbraked, folder / str(next(numbers)))  # a short path, for the hosts' Unix sockets

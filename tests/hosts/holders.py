@@ -1,8 +1,6 @@
 """Programs that hold a folder with the default TTL and grace, and the HAProxy through which some of them connect."""
 
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 
 from tests.cluster_fixtures.ports import free_base_port
 from tests.hosts.site import PATIENCE_S
@@ -57,11 +55,3 @@ def haproxy(site, mode):
     (site.folder / "haproxy.cfg").write_text(HAPROXY.format(mode=mode, port=port, protocol=protocol) + "".join(servers))
     site.start(program("haproxy"), "-db", "-f", "haproxy.cfg", port=port)
     return f"127.0.0.1:{port}"
-
-
-@contextmanager
-def side_by_side(request, run):
-    """Call `run(**parameters)` for every selected test of a module at once. Gives the futures by the tests' names."""
-    tests = [each for each in request.session.items if each.path == request.path]
-    with ThreadPoolExecutor(len(tests)) as threads:
-        yield {each.name: threads.submit(run, **each.callspec.params) for each in tests}

@@ -18,11 +18,11 @@ from tests.support.waiting import until
 
 PATIENCE_S = 40
 """A call that takes longer hangs."""
-LOG_LINES_MAX = 60
+LOG_LINES_MAX = 20
 
 
 class Site(ExitStack):
-    """`with` makes its folders. Afterwards its processes are gone."""
+    """`with` makes its folders. Afterwards its processes are gone, and an error has the end of their log."""
 
     def __init__(self, cluster, folder):
         super().__init__()
@@ -41,14 +41,14 @@ class Site(ExitStack):
         self.folder.mkdir(exist_ok=True)
         (self.folder / "ledger").touch()
         self.log = self.enter_context((self.folder / "log").open("ab"))
-        self.callback(self._show)
+        self.push(self._explain)
         self._gate_files = self.enter_context(ExitStack())  # they stay locked until the processes are gone
         return self
 
-    def _show(self):
-        print(*(self.folder / "log").read_text(errors="replace").splitlines()[-LOG_LINES_MAX:], sep="\n")
-        for order, facts in self.ledger().items():
-            print(order, {name: value for name, value in facts.items() if name != "paths"})
+    def _explain(self, kind, error, traceback):
+        if error is not None:
+            lines = (self.folder / "log").read_text(errors="replace").splitlines()[-LOG_LINES_MAX:]
+            error.add_note("\n".join([f"The log and the ledger are in {self.folder}. The log ends with:", *lines]))
 
     def start(self, *command, port=None):
         options = {"cwd": self.folder, "env": self.variables, "stdout": self.log, "stderr": self.log}

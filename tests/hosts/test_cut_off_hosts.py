@@ -9,8 +9,9 @@ import pytest
 
 import garbagetruck
 from tests.cluster_fixtures.local import STEADY, LocalCluster
-from tests.hosts.holders import GRACE_S, TTL_S, Holder, finish, haproxy, side_by_side
+from tests.hosts.holders import GRACE_S, TTL_S, Holder, finish, haproxy
 from tests.hosts.relay import Relay
+from tests.hosts.side_by_side import side_by_side
 from tests.hosts.site import Site
 from tests.support.waiting import until
 
@@ -64,17 +65,17 @@ def cut_off(cluster, folder, fates):
 
 
 @pytest.fixture(scope="module")
-def outcomes(request, tmp_path_factory):
+def outcome(request, tmp_path_factory):
     folders = {cut: tmp_path_factory.mktemp(cut) for cut in CUTS}
 
     def run(cut):
         with LocalCluster(folders[cut] / "cluster", nodes=1, environ=STEADY) as cluster:
             cut_off(cluster, folders[cut], {f"host{number}": fate for number, fate in enumerate(CUTS[cut])})
 
-    with side_by_side(request, run) as futures:
-        yield futures
+    with side_by_side(request, run) as outcome_of:
+        yield outcome_of
 
 
 @pytest.mark.parametrize("cut", CUTS)
-def test_hosts_cut_off_together_lose_nothing(request, outcomes, cut):
-    outcomes[request.node.name].result()
+def test_hosts_cut_off_together_lose_nothing(request, outcome, cut):
+    outcome(request)

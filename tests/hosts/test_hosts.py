@@ -10,10 +10,12 @@ import pytest
 from tests.cluster_fixtures.local import has_exited
 from tests.hosts.apps.jobs import CLIENT_THREAD, TTL_S
 from tests.hosts.hosts import REFUSED, WORKING
+from tests.hosts.side_by_side import side_by_side
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 
+HOSTS_AT_ONCE_MAX = 3
 ROUNDS_MAX = 8
 REFUSAL_S_MAX = 1.0
 ENDINGS = {
@@ -67,11 +69,12 @@ def kill_a_worker(driver):
 
 def serve_until_recycled(driver):
     workers = set()
-    for _ in range(ROUNDS_MAX):
+
+    def has_recycled_a_worker():
         workers.update(serve_together(driver, ["complete", "complete_async", "fail", *driver.host.aborts]))
-        if driver.host.is_one_process or any(map(has_exited, workers)):
-            return
-    pytest.fail("no worker was recycled")
+        return driver.host.is_one_process or any(map(has_exited, workers))
+
+    until(has_recycled_a_worker)
 
 
 def hold_the_gil(driver):
@@ -93,29 +96,43 @@ def abandon_in_lasting_workers(driver):
     pytest.fail(f"no worker outlived {jobs}")
 
 
-@pytest.mark.parametrize("name", WORKING)
-def test_i15_blocks_survive_host(site, name):
-    driver = WORKING[name].started_at(site)
+def go_through_all_faults(driver):
     kill_a_worker(driver)
     bystander, _ = begin_waiting(driver, "wait")
     serve_until_recycled(driver)
     hold_the_gil(driver)
-    site.open_gate(bystander)
+    driver.site.open_gate(bystander)
     driver.until_ended(bystander, "completed")
     abandon_in_lasting_workers(driver)
     assert driver.process.poll() is None
-    assert ("import" in site.ledger()) == driver.host.block_at_import
+    assert ("import" in driver.site.ledger()) == driver.host.block_at_import
+
+
+@pytest.fixture(scope="module")
+def outcome(request, new_site):
+    def run(name):
+        with new_site() as site:
+            go_through_all_faults(WORKING[name].started_at(site))
+
+    with side_by_side(request, run, HOSTS_AT_ONCE_MAX) as outcome_of:
+        yield outcome_of
+
+
+@pytest.mark.parametrize("name", WORKING)
+def test_i15_blocks_survive_host(request, outcome, name):
+    outcome(request)
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_unfit_host_is_refused_at_once(site, name):
+def test_unfit_host_is_refused_at_once(new_site, name):
     host, cause, instead = REFUSED[name]
     advice = "lazy-apps" if cause == "uWSGI" else "threads"
     assert advice in WORKING[instead].command
-    driver = host.started_at(site)
-    for kind in ("temp_dir", "temp_file", "own_client"):
-        facts = driver.until_ended(driver.submit(f"complete-{kind}"), "RuntimeError")
-        assert facts["ended_s"] - facts["began_s"] < REFUSAL_S_MAX
-        assert cause in facts["message"]
-        assert advice in facts["message"]
-    site.until_nothing_is_left()
+    with new_site() as site:
+        driver = host.started_at(site)
+        for kind in ("temp_dir", "temp_file", "own_client"):
+            facts = driver.until_ended(driver.submit(f"complete-{kind}"), "RuntimeError")
+            assert facts["ended_s"] - facts["began_s"] < REFUSAL_S_MAX
+            assert cause in facts["message"]
+            assert advice in facts["message"]
+        site.until_nothing_is_left()

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from tests.hosts.holders import GRACE_S, TTL_S, Holder, finish, haproxy, side_by_side
-from tests.hosts.site import Site
+from tests.hosts.holders import DELETED, GRACE_S, TTL_S, Holder, finish, haproxy
+from tests.hosts.side_by_side import side_by_side
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
@@ -32,7 +32,7 @@ def outlast_call(site, route, how):
 def end_during_call(site, route, signal_name):
     holder = in_native_call(site, route, "at_once")
     site.outlast(TTL_S + 5)
-    assert holder.folder.exists()
+    assert holder.folder.exists(), DELETED
     assert site.is_waited_at("gate")
     holder.process.send_signal(signal.Signals[signal_name])
     signalled_s = time.monotonic()
@@ -41,26 +41,24 @@ def end_during_call(site, route, signal_name):
 
 
 @pytest.fixture(scope="module")
-def outcomes(request, unbraked, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("native")
-
+def outcome(request, new_site):
     def run(**case):
-        with Site(unbraked, folder / "-".join(case.values())) as site:
+        with new_site() as site:
             return (outlast_call if "how" in case else end_during_call)(site, **case)
 
-    with side_by_side(request, run) as futures:
-        yield futures
+    with side_by_side(request, run) as outcome_of:
+        yield outcome_of
 
 
 @pytest.mark.parametrize("how", ["at_once", "idle_within_block", "idle_before_block"])
 @pytest.mark.parametrize("route", ROUTES)
-def test_i15_folder_outlasts_call_of_two_minutes(request, outcomes, route, how):
-    outcomes[request.node.name].result()
+def test_i15_folder_outlasts_call_of_two_minutes(request, outcome, route, how):
+    outcome(request)
 
 
 # An HTTP/2 proxy answers the node's pings itself, and so keeps the stream of a frozen program for up to an hour.
 @pytest.mark.parametrize(
     ("route", "signal_name"), [*((each, "SIGKILL") for each in ROUTES), ("direct", "SIGSTOP"), ("tcp", "SIGSTOP")]
 )
-def test_folder_goes_after_signal_during_call(request, outcomes, route, signal_name):
-    assert outcomes[request.node.name].result() <= GONE_S_MAX[signal_name]
+def test_folder_goes_after_signal_during_call(request, outcome, route, signal_name):
+    assert outcome(request) <= GONE_S_MAX[signal_name]

@@ -60,6 +60,12 @@ class Kernel:
         os.killpg(self.process.pid, signal.SIGINT)
 
 
+@pytest.fixture
+def site(new_site):
+    with new_site() as made:
+        yield made
+
+
 @pytest.mark.parametrize(
     ("cell", "waiting", "interrupted"),
     [

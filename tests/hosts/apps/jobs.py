@@ -34,7 +34,7 @@ class Failure(Exception):
 
 
 def prepare():
-    """An application calls this at the end of its import."""
+    """An application calls this at the end of its import. It freezes the heap, as servers do before they fork."""
     if "BLOCK_AT_IMPORT" in os.environ:
         with temp_file(ttl=TTL_S):
             note("import", pid=os.getpid())
