@@ -19,6 +19,8 @@ from tests.support.waiting import until
 PATIENCE_S = 40
 """A call that takes longer hangs."""
 LOG_LINES_MAX = 20
+_VARIABLES = dict(os.environ)
+"""Copied once, because pytest changes `os.environ` while other threads make sites."""
 
 
 class Site(ExitStack):
@@ -28,7 +30,7 @@ class Site(ExitStack):
         super().__init__()
         self.cluster, self.folder = cluster, folder
         self.things = cluster.files / uuid4().hex
-        self.variables = os.environ | {
+        self.variables = _VARIABLES | {
             "GARBAGETRUCK_ENDPOINTS": cluster.endpoints,
             "GARBAGETRUCK_DIR": str(self.things),
             "TMPDIR": str(folder),
