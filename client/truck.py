@@ -72,7 +72,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         connection = self._caller.connection
-        if connection.sends_exit(lambda given: self.__aexit__(kind, given, traceback), error):
+        if await connection.sends_exit(lambda given: self.__aexit__(kind, given, traceback), error):
             return
         try:
             if connection.is_open and self.leasing.has_sessions:

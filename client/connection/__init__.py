@@ -33,7 +33,7 @@ from garbagetruck.client.connection.failures import (
     not_connected,
 )
 from garbagetruck.client.connection.portal import Leave, Portal
-from garbagetruck.client.connection.process import is_forked, refuse_if_forked
+from garbagetruck.client.connection.process import is_forked, may_wait, refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     GarbageTruckError,
@@ -358,15 +358,25 @@ class Connection:
         assert self._portal is not None, "a client without a thread of its own serves only `async with`"
         self._portal.leave(leave, error)
 
-    def sends_exit(self, leave: Leave, error: BaseException | None) -> bool:
-        """Send the exit of an `async with` block whose coroutine is being closed, and so cannot await it any more.
+    async def sends_exit(self, leave: Leave, error: BaseException | None) -> bool:
+        """Send the exit of an `async with` block that cannot await it any more, and return whether it did that.
 
-        Returns whether it did that. Otherwise the caller leaves the block as usual.
+        That is so if its coroutine is being closed, or in a scope of anyio, which cancels every `await` anew.
         """
-        if not isinstance(error, GeneratorExit) or self._portal is None or not self._portal.is_open:
+        portal = self._portal
+        if portal is None or not portal.is_open:
             return False
-        self._portal.send(leave, error)
-        return True
+        if isinstance(error, GeneratorExit):
+            portal.send(leave, error)
+            return True
+        if isinstance(error, asyncio.CancelledError) and may_wait():
+            try:
+                await asyncio.sleep(0)
+            except (asyncio.CancelledError, GeneratorExit):
+                if portal.is_open:
+                    portal.send(leave, error)
+                raise
+        return False
 
     @property
     def route(self) -> tuple[int, object]:
@@ -393,7 +403,6 @@ class Connection:
         finally:
             call.cancel()
             endpoint.streams.discard(call)
-            del call, endpoint  # the traceback of a cancellation would keep gRPC's threads running
 
     @property
     def has_credentials(self) -> bool:

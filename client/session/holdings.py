@@ -264,7 +264,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
             return
         if self._caller.connection.is_open:
             leave = partial(self._holdings.leave, self._tracked, keep_resource=self._keep_resource)
-            if not self._caller.connection.sends_exit(leave, error):
+            if not await self._caller.connection.sends_exit(leave, error):
                 await leave(error)
         elif error is None and not self._tracked.lease.lost.is_given_back:
             raise self._tracked.lease.loss()

@@ -224,7 +224,7 @@ class Session(Openable):
     ) -> None:
         if is_forked() or self._holdings.has_crashed:
             return
-        if self._caller.connection.sends_exit(lambda given: self.__aexit__(kind, given, traceback), error):
+        if await self._caller.connection.sends_exit(lambda given: self.__aexit__(kind, given, traceback), error):
             return
         try:
             if self._caller.connection.is_open:

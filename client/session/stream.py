@@ -87,6 +87,8 @@ class Stream:
         try:
             if connection.is_open:
                 reason = await connection.listen(lambda stubs: stubs.session.AttachSession, request, note_message)
+        except asyncio.CancelledError:
+            return  # a cancelled task keeps its traceback, whose frames would keep gRPC's threads running
         finally:
             answered.set()
         if route != self._route:

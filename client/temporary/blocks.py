@@ -286,7 +286,7 @@ class Temporary(ShortTracebacks, ABC):
                 await self._block.__aexit__(None, error, None)  # it sends nothing, and reports the loss
         elif not self._is_async:
             connection.leave_blocking(self._leave, error)
-        elif not connection.sends_exit(self._leave, error):
+        elif not await connection.sends_exit(self._leave, error):
             await connection.run(self._leave(error))
 
     async def _leave(self, error: BaseException | None) -> None:

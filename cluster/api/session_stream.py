@@ -21,6 +21,9 @@ RESPONSES_PER_S = 250
 for all streams together, within those bounds."""
 AGE_MS_MAX = 1_000
 """A follower's clock moves only with entries. An older entry suggests an outage, in which cluster time stands still."""
+PROBE_S = 0.05
+"""A proxy may notice that a client was killed only when it passes on a response. So one comes this long before each
+renewal."""
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
 
@@ -32,7 +35,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
         await call.read()  # the session has not reached this node yet
     loop, respond_at_s, retry_s = asyncio.get_running_loop(), 0.0, RETRY_S_MIN
     while (due_in_ms := await _due_in_ms(call, request.session_id)) is not None:
-        if loop.time() >= respond_at_s:
+        if loop.time() >= respond_at_s or (due_in_ms <= 0 and retry_s == RETRY_S_MIN):
             yield AttachSessionResponse()
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             respond_at_s = loop.time() + quiet_s
@@ -40,6 +43,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
             wait_s, retry_s = due_in_ms / 1_000, RETRY_S_MIN
         else:
             wait_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
+            await asyncio.sleep(PROBE_S)
             with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
                 await _renew(call, request)
         await asyncio.sleep(min(wait_s, respond_at_s - loop.time()))

@@ -17,6 +17,7 @@ import uuid
 from collections import Counter
 from contextlib import contextmanager, suppress
 
+import anyio
 import pytest
 
 import garbagetruck
@@ -147,6 +148,19 @@ async def test_i15_destroyed_coroutine_releases_its_blocks(truck):
     task.cancel()
     with suppress(RuntimeError, asyncio.CancelledError):
         await task
+
+
+async def test_i15_cancelled_scope_releases_its_blocks(truck):
+    with anyio.CancelScope() as scope:
+        async with (
+            garbagetruck.connect(timeout=30) as own,
+            own.session(ttl=600) as session,
+            session.lease(uuid.uuid4().hex) as lease,
+            own.temp_file(ttl=600) as file,
+        ):
+            scope.cancel()
+            await asyncio.Event().wait()
+    await eventually(lambda: is_released(truck, lease) and is_released(truck, file.lease))
 
 
 def test_i15_block_that_is_never_left_stays_protected(truck):
@@ -283,6 +297,22 @@ def test_i17_fork_from_c_is_refused_and_harms_nobody(truck):
             pass
     """)
     assert "uWSGI with --lazy-apps" in out
+
+
+def test_fork_after_a_block_works_with_a_frozen_collector(truck):
+    """Servers freeze it before they fork, so no reference cycle may hold on to gRPC."""
+    _, errors = output_of("""
+        import gc, garbagetruck.client
+        garbagetruck.client.connection.process.GRPC_STOP_S_MAX = 30
+        with garbagetruck.temp_file():
+            pass
+        gc.freeze()
+        if (child := os.fork()) == 0:
+            with garbagetruck.temp_file():
+                os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    """)
+    assert "another library" not in errors
 
 
 def test_fork_warns_that_another_librarys_calls_will_hang(truck):

@@ -41,7 +41,7 @@ class SessionServiceStub:
 
     While the session has less than half of its TTL left, the node renews it, until an hour after it would have
     expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
-    first response says that the stream counts. Later ones come every 5 to 20 seconds, so that proxies leave it open.
+    first response says that the stream counts. Later ones come at least every 20 seconds, for the sake of proxies.
     The stream ends with the session. Its own end ends nothing.
 
     Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
@@ -113,7 +113,7 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
 
         While the session has less than half of its TTL left, the node renews it, until an hour after it would have
         expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
-        first response says that the stream counts. Later ones come every 5 to 20 seconds, so that proxies leave it open.
+        first response says that the stream counts. Later ones come at least every 20 seconds, for the sake of proxies.
         The stream ends with the session. Its own end ends nothing.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
