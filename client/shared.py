@@ -50,6 +50,7 @@ class SharedClient(TemporaryCalls):
         """Close each client that has no open block. The next block opens another."""
         if is_forked():
             return
+        PROCESS.wait_for_exits()
         with self._lock:
             for key in [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]:
                 self._trucks.pop(key).close()

@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.client.calls.leases import HeldLeases
+from garbagetruck.client.connection.process import PROCESS
 from garbagetruck.client.observer import Observer
 from garbagetruck.client.session import Session
 from garbagetruck.client.worker import Offer
@@ -50,6 +51,7 @@ class Clients(Observer):
 
     def skip(self, duration_ms: int) -> None:
         """Time passes for the leases without a session. Sessions beat instead, unless an outage prevents that."""
+        PROCESS.wait_for_exits()
         for lease in (each for held in self.leases.copy() for each in held.all() if not each.session_id):
             lease.deadline.until_ns -= duration_ms * NS_PER_MS
         if self.outage:

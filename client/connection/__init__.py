@@ -373,8 +373,7 @@ class Connection:
             try:
                 await asyncio.sleep(0)
             except (asyncio.CancelledError, GeneratorExit):
-                if portal.is_open:
-                    portal.send(leave, error)
+                portal.send(leave, error)
                 raise
         return False
 
@@ -384,20 +383,22 @@ class Connection:
         return self._endpoints.current.number, self._credentials.metadata
 
     async def listen(
-        self, select: ServerStream[RequestT, ResponseT], request: RequestT, on_message: Callable[[], None]
+        self, select: ServerStream[RequestT, ResponseT], request: RequestT, on_message: Callable[[ResponseT], None]
     ) -> str:
-        """Read a stream from the current node, and return the reason of its failure, if any. It selects no other node.
+        """Read a stream from the current node, and return the reason of its failure, if any. Use it inside `run`.
 
-        It has no timeout, which would end a healthy stream after each stall of this process. Use it inside `run`.
+        It has no timeout, and gRPC's threads connect for it, so it works however long this process stalls.
         """
-        endpoint = self._endpoints.with_room_for_stream()
-        call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
+        current, endpoint = self._endpoints.current, self._endpoints.with_room_for_stream()
+        call = select(endpoint.stubs)(request, metadata=self._credentials.metadata, wait_for_ready=True)
         endpoint.streams.add(call)
         try:
-            async for _ in call:
-                on_message()
+            async for message in call:
+                on_message(message)
         except grpc.aio.AioRpcError as failure:
-            return error_of_call(failure).reason
+            if (reason := error_of_call(failure).reason) in OUT_OF_SERVICE and _is_repeatable(failure):
+                self._endpoints.failed(current)
+            return reason
         else:
             return ""
         finally:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
-from garbagetruck.base.forking import grpc
+from garbagetruck.base.forking import grpc, small_stack_for_poller
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.logs import logger_of
@@ -156,8 +156,9 @@ class Endpoints:
     def open(self) -> None:
         """Make the channels; connecting happens with the first call."""
         assert not self._endpoints, "opened twice"
-        for address in self._addresses:
-            self._add(address)
+        with small_stack_for_poller():
+            for address in self._addresses:
+                self._add(address)
         if (
             self._credentials.has_token
             and not self._credentials.uses_tls

@@ -18,6 +18,7 @@ from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
+from weakref import WeakValueDictionary
 
 from garbagetruck.client.connection.process import CHECK_S, PROCESS, ClientThread, is_forked, logger, may_wait
 from garbagetruck.client.connection.tracebacks import ShortTracebacks, short_traceback
@@ -158,9 +159,8 @@ class Portal:
         self._owner = owner
         self._thread: ClientThread | None = None
         self._jobs: set[_Job[Any]] = set()
-        self._exits: set[_Job[Any]] = set()
-        """The jobs of `send` that have not ended."""
-        self._bridges: dict[asyncio.AbstractEventLoop, _Bridge] = {}
+        self._bridges = WeakValueDictionary[asyncio.AbstractEventLoop, _Bridge]()
+        """Its loop keeps each alive. After that is closed, the garbage collector must reach its tasks' blocks."""
 
     def __enter__(self) -> Self:
         is_forked()  # a child needs a new lock
@@ -214,14 +214,14 @@ class Portal:
         """As `run`, for the exit of a synchronous block. It is only sent where waiting could block for ever."""
         if waits_for_exit(error):
             return self.run(leave(error))
-        self.send(leave, error, wait_s=CLOSED_GENERATOR_S_MAX if may_wait() and not self._exits else 0.0)
+        self.send(leave, error, wait_s=CLOSED_GENERATOR_S_MAX if may_wait() and not PROCESS.exits else 0.0)
         return None
 
     def send(self, leave: Leave, error: BaseException | None, *, wait_s: float = 0.0) -> None:
         """Begin the exit of a block, which goes on by itself. Only the log hears of its failure."""
 
         def end(job: _Job[Any]) -> None:
-            self._exits.discard(job)
+            PROCESS.exits.discard(job)
             ended.release()
             if not job.task.cancelled() and (failure := job.task.exception()) is not None:
                 logger.warning("a block was left where nobody could wait, and that failed: %s", failure)
@@ -229,8 +229,12 @@ class Portal:
         (ended := threading.Lock()).acquire()
         # With `GeneratorExit` itself, the exit would be sent on once more.
         job = _Job(leave(asyncio.CancelledError() if isinstance(error, GeneratorExit) else error), end)
-        self._exits.add(job)
-        self._submit([job])
+        PROCESS.exits.add(job)
+        try:
+            self._submit([job])
+        except RuntimeError:  # another thread has just closed the client, which ends the block
+            PROCESS.exits.discard(job)
+            return
         ended.acquire(timeout=wait_s)
 
     def run_async(self, awaitable: Awaitable[T]) -> Awaitable[T]:
@@ -240,9 +244,9 @@ class Portal:
         loop = asyncio.get_running_loop()
         if (thread := self._thread) is not None and thread.loop is loop:
             return awaitable
-        if loop not in self._bridges:
-            self._bridges[loop] = _Bridge(self._submit, partial(self._bridges.pop, loop, None))
-        return self._bridges[loop].run(awaitable)
+        if (bridge := self._bridges.get(loop)) is None:
+            bridge = self._bridges[loop] = _Bridge(self._submit, partial(self._bridges.pop, loop, None))
+        return bridge.run(awaitable)
 
     def iterate(self, iterator: AsyncIterator[T]) -> Iterator[T]:
         """Advance an asynchronous iterator on the client's thread, and yield its items."""

@@ -14,7 +14,6 @@ import selectors
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -37,7 +36,7 @@ FORKED_FROM_C = (
     "that: start uWSGI with --lazy-apps, or use the client only after the fork"
 )
 GREEN_THREADS = (
-    "{library} has replaced Python's threads, and gRPC would freeze this process: use real threads, as with "
+    "{library} has replaced Python's threads or sockets, and gRPC would freeze this process: use real threads, as with "
     "`gunicorn --threads 8` or `celery worker --pool threads`, or processes, or asyncio"
 )
 
@@ -46,7 +45,8 @@ STUCK_S_MAX = 15.0
 """A caller that waits checks the thread this often, and gives up when it has been stuck for this long."""
 GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
-GRPC_STOP_POLL_S = 0.005
+EXITS_S_MAX = 1.0
+POLL_S = 0.005
 GRPC_THREAD_NAMES = (
     b"event_engine",
     b"lifeguard",
@@ -155,8 +155,8 @@ class _Process:
         self.lock = threading.RLock()
         self.portals: set[object] = set()
         self.thread: ClientThread | None = None
-        self.pausable: set[Callable[[bool], Awaitable[None]]] = set()
-        """Each pauses a stream, or resumes it. gRPC's fork handlers crash a child that inherits an open one."""
+        self.exits: set[object] = set()
+        """The exits of blocks that were sent, and have not ended."""
         self.pid = os.getpid()
         self.refusal = ""
         """Why this forked child cannot use gRPC; empty if it can."""
@@ -167,12 +167,8 @@ class _Process:
     def add(self, portal: object) -> ClientThread:
         """Call it under `lock`. Raises a `RuntimeError` that says what to do, where the client would hang."""
         refuse_if_forked()
-        for library, module, ask, name in (
-            ("gevent", "gevent.monkey", "is_module_patched", "threading"),
-            ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
-        ):
-            if module in sys.modules and getattr(sys.modules[module], ask)(name):
-                raise RuntimeError(GREEN_THREADS.format(library=library))
+        if library := _green_library():
+            raise RuntimeError(GREEN_THREADS.format(library=library))
         self._watch_forks()
         if self.thread is None:
             thread = ClientThread()
@@ -188,21 +184,27 @@ class _Process:
             self.thread, self._closed_since_fork = None, True
         return not self.portals
 
+    def wait_for_exits(self) -> None:
+        """Give them a moment, before something for which their blocks must be over."""
+        until_s = monotonic_s() + EXITS_S_MAX
+        while not is_forked() and self.exits and may_wait() and monotonic_s() < until_s:
+            time.sleep(POLL_S)
+
     def _watch_forks(self) -> None:
         """Begins with the first connection, since an import must change nothing."""
         if not self._watches_forks and hasattr(os, "register_at_fork"):
             self._watches_forks = True
             os.register_at_fork(before=self._before_fork, after_in_parent=self._after_fork, after_in_child=is_forked)
-            atexit.register(is_forked)  # a child that was forked from C may not have found out yet
+            atexit.register(self.wait_for_exits)  # also, a child that was forked from C may not have found out yet
 
     def _before_fork(self) -> None:
         is_forked()
         self._forks += 1
         if self.refusal:
             return
+        self.wait_for_exits()
         if self.portals and not fork_handlers_are_off():
             logger.warning("forking while connected: gRPC's fork handlers may crash the child; set %s=0", SETTING)
-            self._pause_streams(is_paused=True)
         if self._closed_since_fork and not self.portals:
             self._closed_since_fork = False
             _wait_for_grpc_to_stop()
@@ -212,16 +214,6 @@ class _Process:
 
     def _after_fork(self) -> None:
         self._forks -= 1
-        if not (self.refusal or fork_handlers_are_off()):
-            self._pause_streams(is_paused=False)
-
-    def _pause_streams(self, *, is_paused: bool) -> None:
-        async def pause() -> None:
-            await asyncio.gather(*(each(is_paused) for each in self.pausable))
-
-        if self.pausable and (thread := self.thread) is not None and may_wait():
-            with suppress(TimeoutError):
-                asyncio.run_coroutine_threadsafe(pause(), thread.loop).result(2 * CHECK_S)
 
     def note_fork(self) -> None:
         """Runs in the child: in its fork hook, or else when it first uses the client."""
@@ -235,12 +227,24 @@ class _Process:
         self.pid, self._forks = os.getpid(), 0
 
 
+def _green_library() -> str:
+    """The library that has replaced threads, or both sockets and the wait for them; empty if none has."""
+    for library, module, ask, threads in (
+        ("gevent", "gevent.monkey", "is_module_patched", "threading"),
+        ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
+    ):
+        is_patched = getattr(sys.modules.get(module), ask, None)
+        if is_patched and (is_patched(threads) or (is_patched("socket") and is_patched("select"))):
+            return library
+    return ""
+
+
 def _wait_for_grpc_to_stop() -> None:
     if _grpc_is_running():
         gc.collect()  # gRPC stops when its last object is freed, which may be part of a reference cycle
     until = monotonic_s() + GRPC_STOP_S_MAX
     while _grpc_is_running() and monotonic_s() < until:
-        time.sleep(GRPC_STOP_POLL_S)
+        time.sleep(POLL_S)
     if _grpc_is_running() and turn_fork_handlers_off():
         logger.warning(
             "another library uses gRPC, and its calls will hang in the forked child, because this client has turned "

@@ -57,10 +57,11 @@ class Attachment {
     const how = { chosen: client, signal, firstMsMax: SILENCE_MS_MAX, silenceMsMax: SILENCE_MS_MAX };
     let pauseMs = 0;
     try {
-      for await (const _ of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
+      for await (const { cutOff } of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
         if (signal.aborted) break;
         if (this.#counting !== stream) this.#counting?.cancel.abort();
         this.#counting = stream;
+        if (cutOff) stream.retryAtMs = 0; // behind a proxy, heartbeats reach other nodes on the same connection
         onCounting();
       }
     } catch (error) {

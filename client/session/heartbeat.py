@@ -51,6 +51,7 @@ async def _beat(state: SessionState, registration: Registration, random: Random)
         except (SessionEnded, SessionNotFound):
             raise
         except GarbageTruckError as error:
+            registration.stream.reopen()
             if error.reason not in logged:  # an outage may last for hours
                 logged.add(error.reason)
                 logger.warning("session %s: heartbeat failed: %s", registration.session_id, error.message)

@@ -136,7 +136,10 @@ class Registration:
                 incarnation = incarnation_of_answer(answer.message)
                 if self._is_complete(self.session_id, incarnation):
                     break
-                await self._recovery.recover(self._state.tracked.values())
+                try:
+                    await self._recovery.recover(self._state.tracked.values())
+                except (SessionEnded, SessionNotFound):  # the new session has expired, too; the next renewal says so
+                    continue
                 if incarnation.follows(self._complete_in[1]):
                     await self._repeat_releases()
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
@@ -405,7 +408,12 @@ class Registration:
             await self.renew(within_s)
             async with self._lock:  # its release may have been in flight when the others were recovered
                 if tracked.lease.id == lease_id:
-                    await self._recovery.recover([tracked])
+                    try:
+                        await self._recovery.recover([tracked])
+                    except SessionEnded as error:
+                        if self._may_replace(error):
+                            raise Unavailable(f"session {self.session_id} has just expired") from error
+                        raise
         except Refused as error:
             if not self._state.resumes or isinstance(error, NOT_ABOUT_THE_LEASE):
                 raise

@@ -30,13 +30,15 @@ RETRY_S_MAX = 0.5
 
 async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIterator[AttachSessionResponse]:
     require("session_id", request.session_id)
-    await _renew(call, request)
+    if refusal := call.node.machine.not_enabled([_by_stream(call, request)]):
+        raise errors.of_refusal(refusal)
+    await lease.renew_one_session(call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,)))
     if await _due_in_ms(call, request.session_id) is None:
         await call.read()  # the session has not reached this node yet
     loop, respond_at_s, retry_s = asyncio.get_running_loop(), 0.0, RETRY_S_MIN
     while (due_in_ms := await _due_in_ms(call, request.session_id)) is not None:
         if loop.time() >= respond_at_s or (due_in_ms <= 0 and retry_s == RETRY_S_MIN):
-            yield AttachSessionResponse()
+            yield AttachSessionResponse(cut_off=not call.node.gateway.header().leader_id)
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             respond_at_s = loop.time() + quiet_s
         if due_in_ms > 0:
@@ -61,6 +63,8 @@ async def _renew(call: Call, request: AttachSessionRequest) -> None:
     if call.rights.checked:
         call.rights.identify()
         await access.authorize(call, request)
-    await lease.renew_one_session(
-        call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,), by_stream=True)
-    )
+    await lease.renew_one_session(call, _by_stream(call, request))
+
+
+def _by_stream(call: Call, request: AttachSessionRequest) -> RenewSessions:
+    return RenewSessions(call.entered_ms, call.namespace, (request.session_id,), by_stream=True)

@@ -7,11 +7,15 @@ or in older versions with its first channel. So importing the client must neithe
 
 import os
 import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 SETTING = "GRPC_ENABLE_FORK_SUPPORT"
+POLLER_STACK_BYTES = 1 << 20
 
 
 @cache
@@ -29,6 +33,21 @@ def turn_fork_handlers_off() -> bool:
 def fork_handlers_are_off() -> bool:
     """Ask only after the client has connected."""
     return turn_fork_handlers_off() or os.environ.get(SETTING, "").lower() in {"0", "false", "no"}
+
+
+@contextmanager
+def small_stack_for_poller() -> Iterator[None]:
+    """Wrap the making of channels in this. The first one starts the thread that polls for `grpc.aio`.
+
+    Where the handlers are on, they fail the parent's calls in the child, and write to that thread's stack to wake it.
+    By then the C library has given the stack to one of their new threads, unless it is too small for those.
+    """
+    usual = None if fork_handlers_are_off() else threading.stack_size(POLLER_STACK_BYTES)
+    try:
+        yield
+    finally:
+        if usual is not None:
+            threading.stack_size(usual)
 
 
 @cache

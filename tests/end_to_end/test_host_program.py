@@ -163,6 +163,23 @@ async def test_i15_cancelled_scope_releases_its_blocks(truck):
     await eventually(lambda: is_released(truck, lease) and is_released(truck, file.lease))
 
 
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_closed_loop_leaves_its_blocks_to_the_garbage_collector(truck):
+    leases, loop = [], asyncio.new_event_loop()
+
+    async def request():
+        async with temp_file(ttl=600) as file:
+            leases.append(file.lease)
+            loop.stop()
+            await file.hand_over(1)
+
+    loop.set_exception_handler(lambda *_: None)  # it reports the pending task
+    loop.create_task(request())
+    loop.run_forever()
+    loop.close()
+    until(lambda: gc.collect() >= 0 and is_released(truck, leases[0]), period_s=0.2)
+
+
 def test_i15_block_that_is_never_left_stays_protected(truck):
     lease = temp_file(ttl=600).__enter__().lease
     gc.collect()
@@ -226,8 +243,9 @@ def test_log_handler_never_holds_up_the_clients_thread(truck, fails):
 @pytest.mark.parametrize(
     ("module", "ask"), [("gevent.monkey", "is_module_patched"), ("eventlet.patcher", "is_monkey_patched")]
 )
-def test_i17_green_threads_are_refused(monkeypatch, module, ask):
-    monkeypatch.setitem(sys.modules, module, types.SimpleNamespace(**{ask: lambda name: name.startswith("thread")}))
+@pytest.mark.parametrize("patched", [("thread", "threading"), ("socket", "select")])
+def test_i17_green_threads_are_refused(monkeypatch, module, ask, patched):
+    monkeypatch.setitem(sys.modules, module, types.SimpleNamespace(**{ask: patched.__contains__}))
     with pytest.raises(RuntimeError, match=f"{module.partition('.')[0]}.*--threads"), temp_file():
         pass
 
@@ -313,6 +331,25 @@ def test_fork_after_a_block_works_with_a_frozen_collector(truck):
         assert os.waitpid(child, 0)[1] == 0
     """)
     assert "another library" not in errors
+
+
+def test_end_and_fork_wait_for_the_exit_of_a_closed_generator(truck):
+    out, _ = output_of("""
+        import asyncio
+        async def download():
+            async with garbagetruck.temp_file(ttl=600) as file:
+                yield file.lease.id
+        async def abort():
+            print(await anext(generator := download()), flush=True)
+            await generator.aclose()
+        asyncio.run(abort())
+        if (child := os.fork()) == 0:
+            with garbagetruck.temp_file():
+                os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        asyncio.run(abort())
+    """)
+    assert [truck.get_lease(each).state for each in out.split()] == ["released"] * 2
 
 
 def test_fork_warns_that_another_librarys_calls_will_hang(truck):

@@ -343,16 +343,21 @@ Global___AttachSessionRequest: _TypeAlias = AttachSessionRequest  # noqa: Y015
 
 @_typing.final
 class AttachSessionResponse(_message.Message):
-    """The stream counts. It has no header, so that a client that reads nothing for an hour has room for all responses."""
+    """The stream is open. It has no header, so that a client that reads nothing for an hour has room for all responses."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    CUT_OFF_FIELD_NUMBER: _builtins.int
+    cut_off: _builtins.bool
+    """The node knows no leader, and so cannot renew. Open another stream, and keep this one until that counts."""
     def __init__(
         self,
+        *,
+        cut_off: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut_off", b"cut_off"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,10 +39,10 @@ class SessionServiceStub:
     AttachSession: _aio.UnaryStreamMultiCallable[_session_pb2.AttachSessionRequest, _session_pb2.AttachSessionResponse]
     """Keeps a stream open as a second sign of life, for a client whose heartbeats can stall while it lives.
 
-    While the session has less than half of its TTL left, the node renews it, until an hour after it would have
-    expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
-    first response says that the stream counts. Later ones come at least every 20 seconds, for the sake of proxies.
-    The stream ends with the session. Its own end ends nothing.
+    The call renews the session as RenewSession does, and the first response confirms that. Whenever less than half of
+    the TTL is left, the node renews it again, until an hour after it would have expired. Each such renewal is judged
+    by the stream's credentials, and the brakes count the holder as silent. A response comes at least every 20 seconds,
+    for the sake of proxies. The stream ends with the session. Its own end ends nothing.
 
     Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
     """
@@ -111,10 +111,10 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.AsyncIterator[_session_pb2.AttachSessionResponse]:
         """Keeps a stream open as a second sign of life, for a client whose heartbeats can stall while it lives.
 
-        While the session has less than half of its TTL left, the node renews it, until an hour after it would have
-        expired. Each such renewal is judged by the stream's credentials, and the brakes count the holder as silent. The
-        first response says that the stream counts. Later ones come at least every 20 seconds, for the sake of proxies.
-        The stream ends with the session. Its own end ends nothing.
+        The call renews the session as RenewSession does, and the first response confirms that. Whenever less than half of
+        the TTL is left, the node renews it again, until an hour after it would have expired. Each such renewal is judged
+        by the stream's credentials, and the brakes count the holder as silent. A response comes at least every 20 seconds,
+        for the sake of proxies. The stream ends with the session. Its own end ends nothing.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
         """

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec import structs
 
 from garbagetruck import LeaseEnded, LeaseLost, OutcomeUnknown, SessionLost
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, CloseSession, ForgetResource
@@ -194,3 +195,22 @@ async def test_i1_grant_without_generation_loses_lease(node, clock):
         (released,) = await eventually(lambda: node.requests("BatchRelease"))
         assert (list(released.lease_ids), released.on_behalf) == (["blind"], True)
         assert (lease.lost.is_set(), lease.id) == (True, "lease-1")
+
+
+async def test_i15_resumes_again_if_the_new_session_expires_first(scene, monkeypatch):
+    submit, expired = scene.gateway.submit, []
+
+    async def expire_once(operations, *, timeout_s):
+        if not expired and any(getattr(each, "generation", 0) for each in operations):
+            expired.append(session.id)
+            scene.pass_in_cluster(TTL_S + 1)
+            operations = [structs.replace(each, entered_ms=scene.gateway.clock_ms) for each in operations]
+        return await submit(operations, timeout_s=timeout_s)
+
+    async with scene.session(resume=True) as session, session.lease(**thing("a") | {"grace": 3_600}) as lease:
+        await scene.cut_off(session)
+        monkeypatch.setattr(scene.gateway, "submit", expire_once)
+        scene.recover()
+        await eventually(lambda: scene.leased() or lease.lost.is_set())
+        assert expired
+        assert not lease.lost.is_set()

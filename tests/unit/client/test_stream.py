@@ -7,8 +7,10 @@ import pytest
 
 from garbagetruck.client import connect
 from garbagetruck.client.connection import endpoints
+from garbagetruck.client.errors import OutcomeUnknown
 from garbagetruck.cluster.api import server
 from garbagetruck.cluster.api.call import ApiLimits
+from garbagetruck.cluster.machine.operations import RenewSessions
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token
 from tests.unit.api.stand import closed, stand
@@ -24,6 +26,10 @@ def attempts(api):
     return sum(each.endswith("/AttachSession") for each in api.tally.started)
 
 
+def renewed(scene):
+    return [each.session_ids[0] for each in scene.gateway.submitted if isinstance(each, RenewSessions)]
+
+
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
     monkeypatch.setattr("garbagetruck.cluster.api.session_stream.QUIET_S_MIN", 0.05)
@@ -32,7 +38,7 @@ def _patient(monkeypatch):
 
 async def test_i15_stream_counts_before_the_body_begins(scene):
     async with scene.session(resume=True) as session, session.lease(**thing("a")):
-        assert [each.by_stream for each in scene.gateway.submitted if hasattr(each, "by_stream")] == [True]
+        assert renewed(scene) == [session.id]
         await scene.live(session, 2)
         assert (len(streams(scene.api)), attempts(scene.api)) == (1, 1)
     await eventually(lambda: not streams(scene.api))
@@ -50,9 +56,6 @@ async def test_stream_follows_a_replaced_session(scene):
         [first] = await eventually(lambda: set(streams(scene.api)))
         scene.pass_in_cluster(TTL_S + 1)
         await session.acquire(**thing("a"))
-        assert [each.session_ids for each in scene.gateway.submitted if getattr(each, "by_stream", False)][-1] == (
-            session.id,
-        )
         await eventually(lambda: len(streams(scene.api)) == 1 and first not in streams(scene.api))
 
 
@@ -64,6 +67,31 @@ async def test_broken_stream_is_opened_again_at_once(scene, monkeypatch):
             patch.setattr(scene.machine, "stream_due_in_ms", lambda *_: None)
             await eventually(lambda: scene.calls("AttachSession"))
         await eventually(lambda: attempts(scene.api) > 1 and streams(scene.api))
+
+
+async def test_i15_stream_leaves_a_node_that_is_cut_off(scene):
+    async with scene.session(resume=True) as session:
+        await session.acquire(**thing("a"))
+        scene.gateway.leader_id = ""
+
+        async def is_replaced():
+            await session.release(await session.acquire("b"))
+            return attempts(scene.api) > 1
+
+        await eventually(is_replaced)
+
+
+async def test_i15_new_stream_stands_in_for_heartbeats_that_time_out(scene, monkeypatch):
+    async def starved(*_):
+        raise OutcomeUnknown("no answer before the deadline")
+
+    async with scene.session(resume=True) as session:
+        await session.acquire(**thing("a"))
+        monkeypatch.setattr("garbagetruck.client.session.registration.Registration.renew", starved)
+        monkeypatch.setattr("garbagetruck.client.session.stream.REOPEN_S", 0.1)
+        scene.clock.advance(TTL_S)
+        await eventually(lambda: len(renewed(scene)) > 2)
+        assert not any(getattr(each, "by_stream", False) for each in scene.gateway.submitted)
 
 
 async def test_stream_follows_a_new_token(tmp_path, clock):
