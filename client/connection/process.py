@@ -36,7 +36,7 @@ FORKED_FROM_C = (
     "that: start uWSGI with --lazy-apps, or use the client only after the fork"
 )
 GREEN_THREADS = (
-    "{library} has replaced Python's threads or sockets, and gRPC would freeze this process: use real threads, as with "
+    "{library} has replaced Python's threads or selectors, and gRPC would freeze this process: use real threads, as with "
     "`gunicorn --threads 8` or `celery worker --pool threads`, or processes, or asyncio"
 )
 
@@ -228,13 +228,12 @@ class _Process:
 
 
 def _green_library() -> str:
-    """The library that has replaced threads, or both sockets and the wait for them; empty if none has."""
-    for library, module, ask, threads in (
-        ("gevent", "gevent.monkey", "is_module_patched", "threading"),
-        ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
+    """The library that has replaced what the client's loop needs; empty if none has. Green sockets alone do no harm."""
+    for library, module, ask, parts in (
+        ("gevent", "gevent.monkey", "is_module_patched", ("threading", "selectors")),
+        ("eventlet", "eventlet.patcher", "is_monkey_patched", ("thread",)),
     ):
-        is_patched = getattr(sys.modules.get(module), ask, None)
-        if is_patched and (is_patched(threads) or (is_patched("socket") and is_patched("select"))):
+        if (is_patched := getattr(sys.modules.get(module), ask, None)) and any(map(is_patched, parts)):
             return library
     return ""
 

@@ -241,9 +241,13 @@ def test_log_handler_never_holds_up_the_clients_thread(truck, fails):
 
 
 @pytest.mark.parametrize(
-    ("module", "ask"), [("gevent.monkey", "is_module_patched"), ("eventlet.patcher", "is_monkey_patched")]
+    ("module", "ask", "patched"),
+    [
+        ("gevent.monkey", "is_module_patched", ["threading"]),
+        ("gevent.monkey", "is_module_patched", ["selectors"]),
+        ("eventlet.patcher", "is_monkey_patched", ["thread"]),
+    ],
 )
-@pytest.mark.parametrize("patched", [("thread", "threading"), ("socket", "select")])
 def test_i17_green_threads_are_refused(monkeypatch, module, ask, patched):
     monkeypatch.setitem(sys.modules, module, types.SimpleNamespace(**{ask: patched.__contains__}))
     with pytest.raises(RuntimeError, match=f"{module.partition('.')[0]}.*--threads"), temp_file():
