@@ -45,7 +45,8 @@ STUCK_S_MAX = 15.0
 """A caller that waits checks the thread this often, and gives up when it has been stuck for this long."""
 GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
-EXITS_S_MAX = 1.0
+EXITS_S_MAX = 6.0
+"""A little more than a release takes during an outage."""
 POLL_S = 0.005
 GRPC_THREAD_NAMES = (
     b"event_engine",
@@ -185,7 +186,7 @@ class _Process:
         return not self.portals
 
     def wait_for_exits(self) -> None:
-        """Give them a moment, before something for which their blocks must be over."""
+        """Wait for them, before something for which their blocks must be over."""
         until_s = monotonic_s() + EXITS_S_MAX
         while not is_forked() and self.exits and may_wait() and monotonic_s() < until_s:
             time.sleep(POLL_S)

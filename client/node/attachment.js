@@ -9,6 +9,7 @@ const { route } = require("./calls");
 const ATTACH_LEVEL = 10;
 const STREAMS_PER_CONNECTION_MAX = 50; // proxies allow about 100, and heartbeats must never wait behind streams
 const LASTING_MS_MIN = 1000; // a stream that breaks sooner hurries no heartbeat, or the two would chase each other
+const UNANSWERED_MS_MAX = 10_000;
 const REFUSED_PAUSE_MS = 30_000;
 const NO_ROOM_PAUSE_MS = 300_000; // thousands of sessions may be waiting for room at a node
 const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
@@ -47,7 +48,8 @@ class Attachment {
     if (this.#isClosed || way.featureLevel < ATTACH_LEVEL || (isSame && performance.now() < latest.retryAtMs)) return;
     if (latest !== this.#counting) latest.cancel.abort();
     const { client, token } = way;
-    const stream = (this.#latest = { sessionId, client, token, cancel: new AbortController(), retryAtMs: Infinity });
+    const retryAtMs = performance.now() + UNANSWERED_MS_MAX;
+    const stream = (this.#latest = { sessionId, client, token, cancel: new AbortController(), retryAtMs });
     await new Promise((settle) => this.#read(stream, way, settle).finally(settle));
   }
 
@@ -57,11 +59,11 @@ class Attachment {
     const how = { chosen: client, signal, firstMsMax: SILENCE_MS_MAX, silenceMsMax: SILENCE_MS_MAX };
     let pauseMs = 0;
     try {
-      for await (const { cutOff } of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
+      for await (const { validForMs } of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
         if (signal.aborted) break;
         if (this.#counting !== stream) this.#counting?.cancel.abort();
         this.#counting = stream;
-        if (cutOff) stream.retryAtMs = 0; // behind a proxy, heartbeats reach other nodes on the same connection
+        stream.retryAtMs = performance.now() + validForMs; // behind a proxy, heartbeats say nothing of its node
         onCounting();
       }
     } catch (error) {

@@ -17,6 +17,7 @@ from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionRespo
 STREAMS_LEVEL = 10
 OPEN_S_MAX = 1.0
 """How long acquires wait for a new stream. A block's first statement may be the native call."""
+UNANSWERED_S_MAX = 10.0
 HEALTHY_S_MIN = 1.0
 """A stream that ends sooner has failed."""
 REOPEN_S = 60.0
@@ -35,17 +36,18 @@ class Stream:
         self._state = state
         self._session_id = ""
         self._route: object = None
-        """The session id and the connection's route of the latest stream; None if that has to be replaced."""
+        """The session id and the connection's route of the latest stream; None once that has ended."""
         self._readers: set[asyncio.Task[None]] = set()
         self._counting: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
-        self._opened_s = self._retry_at_s = 0.0
+        self._opened_s = self._valid_until_s = self._retry_at_s = 0.0
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
 
     def follow(self, session_id: str) -> None:
         """Call it after a call in this session has succeeded. It opens a stream, unless the right one is open."""
         self._session_id = session_id
-        if self._may_open() and self._route != (session_id, self._caller.connection.route):
+        is_stale = _now_s() >= self._valid_until_s  # behind a proxy, other calls say nothing of the stream's node
+        if self._may_open() and (is_stale or self._route != (session_id, self._caller.connection.route)):
             self._open(expects_failure=False)
 
     def reopen(self) -> None:
@@ -76,6 +78,7 @@ class Stream:
         self._cancel(but=self._counting)
         self._route = route = (self._session_id, self._caller.connection.route)
         self._answered, self._opened_s = asyncio.Event(), _now_s()
+        self._valid_until_s = self._opened_s + UNANSWERED_S_MAX
         reader = asyncio.create_task(self._read(route, self._answered, expects_failure=expects_failure))
         self._readers.add(reader)
         reader.add_done_callback(self._readers.discard)
@@ -88,8 +91,8 @@ class Stream:
                 answered.set()
                 self._counting = reader
                 self._cancel(but=reader)
-            if response.cut_off and self._route is route:  # behind a proxy, heartbeats take this route to other nodes
-                self._route = None
+            if self._route is route:
+                self._valid_until_s = _now_s() + response.valid_for_ms / 1_000
 
         request = self._caller.request(AttachSessionRequest, session_id=self._session_id)
         try:

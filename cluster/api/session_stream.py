@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -21,9 +22,11 @@ RESPONSES_PER_S = 250
 for all streams together, within those bounds."""
 AGE_MS_MAX = 1_000
 """A follower's clock moves only with entries. An older entry suggests an outage, in which cluster time stands still."""
+LATE_S_MAX = 2.0
 PROBE_S = 0.05
-"""A proxy may notice that a client was killed only when it passes on a response. So one comes this long before each
-renewal."""
+PROBE_EVERY_S = 1.0
+"""A proxy may notice that a client was killed only when it passes on a response. So one comes shortly before each
+renewal, but so rarely that an hour's responses fit into the client's window."""
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
 
@@ -35,12 +38,13 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     await lease.renew_one_session(call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,)))
     if await _due_in_ms(call, request.session_id) is None:
         await call.read()  # the session has not reached this node yet
-    loop, respond_at_s, retry_s = asyncio.get_running_loop(), 0.0, RETRY_S_MIN
+    loop, responded_s, quiet_s, retry_s = asyncio.get_running_loop(), -math.inf, 0.0, RETRY_S_MIN
     while (due_in_ms := await _due_in_ms(call, request.session_id)) is not None:
-        if loop.time() >= respond_at_s or (due_in_ms <= 0 and retry_s == RETRY_S_MIN):
-            yield AttachSessionResponse(cut_off=not call.node.gateway.header().leader_id)
+        if loop.time() - responded_s >= (quiet_s if due_in_ms > 0 else PROBE_EVERY_S):
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
-            respond_at_s = loop.time() + quiet_s
+            valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
+            yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
+            responded_s = loop.time()
         if due_in_ms > 0:
             wait_s, retry_s = due_in_ms / 1_000, RETRY_S_MIN
         else:
@@ -48,7 +52,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
             await asyncio.sleep(PROBE_S)
             with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
                 await _renew(call, request)
-        await asyncio.sleep(min(wait_s, respond_at_s - loop.time()))
+        await asyncio.sleep(min(wait_s, responded_s + quiet_s - loop.time()))
 
 
 async def _due_in_ms(call: Call, session_id: str) -> int | None:

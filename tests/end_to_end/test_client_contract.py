@@ -608,7 +608,7 @@ async def test_i12_resuming_session_survives_wrong_token(driver, closed, tmp_pat
     file.write_text(TOKEN)
     await until_shown(driver, name, "inDoubt", value=False)
     await driver.leave(name)
-    assert closed.operator.resources.get(name).kept_by
+    assert closed.operator.resources.explain(name).kept
     assert exists(closed, name)
 
 

@@ -240,6 +240,25 @@ def test_log_handler_never_holds_up_the_clients_thread(truck, fails):
         logger.removeHandler(handler)
 
 
+def test_many_slow_log_records_do_not_add_up(truck):
+    free, seen = threading.Event(), []
+
+    class Handler(logging.Handler):
+        def emit(self, record):
+            seen.append(free.wait(0.05))
+
+    logger = logger_of("session")
+    logger.addHandler(handler := Handler())
+    try:
+        on_client_thread(lambda: [logger.warning("slow") for _ in range(200)])
+        assert truck.status().leader_id
+        assert len(seen) < 200
+    finally:
+        free.set()
+        until(lambda: len(seen) == 200)
+        logger.removeHandler(handler)
+
+
 @pytest.mark.parametrize(
     ("module", "ask", "patched"),
     [
@@ -354,6 +373,25 @@ def test_end_and_fork_wait_for_the_exit_of_a_closed_generator(truck):
         asyncio.run(abort())
     """)
     assert [truck.get_lease(each).state for each in out.split()] == ["released"] * 2
+
+
+@pytest.mark.long
+def test_fork_waits_for_a_sent_exit_during_a_stall(shared, truck):
+    pids = " ".join(str(each.pid) for each in shared.nodes.values())
+    output_of(f"""
+        import subprocess
+        def download():
+            with garbagetruck.temp_file():
+                yield
+        for _ in download():
+            subprocess.run("kill -STOP {pids}", shell=True, check=True)
+            subprocess.Popen("sleep 2.5; kill -CONT {pids}", shell=True)
+            break
+        if (child := os.fork()) == 0:
+            garbagetruck.connect_sync()
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    """)
 
 
 def test_fork_warns_that_another_librarys_calls_will_hang(truck):

@@ -204,7 +204,7 @@ async def attaching(script):
             )
             node.streams.append(each)
             context.add_done_callback(lambda _: node.streams.remove(each))
-            yield session_pb2.AttachSessionResponse()
+            yield session_pb2.AttachSessionResponse(valid_for_ms=3_600_000)
             await each.end.wait()
 
         async def when_seen(request, context):

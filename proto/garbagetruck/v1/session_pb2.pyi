@@ -347,17 +347,19 @@ class AttachSessionResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    CUT_OFF_FIELD_NUMBER: _builtins.int
-    cut_off: _builtins.bool
-    """The node knows no leader, and so cannot renew. Open another stream, and keep this one until that counts."""
+    VALID_FOR_MS_FIELD_NUMBER: _builtins.int
+    valid_for_ms: _builtins.int
+    """How long the client may rely on the stream without another response, in milliseconds; 0 if the node knows no
+    leader. After that, open another stream, and keep this one until that has answered.
+    """
     def __init__(
         self,
         *,
-        cut_off: _builtins.bool = ...,
+        valid_for_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut_off", b"cut_off"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["valid_for_ms", b"valid_for_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ import pytest
 from garbagetruck.client import connect
 from garbagetruck.client.connection import endpoints
 from garbagetruck.client.errors import OutcomeUnknown
-from garbagetruck.cluster.api import server
+from garbagetruck.cluster.api import server, session_stream
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.machine.operations import RenewSessions
 from tests.support.waiting import eventually
@@ -32,7 +32,8 @@ def renewed(scene):
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
-    monkeypatch.setattr("garbagetruck.cluster.api.session_stream.QUIET_S_MIN", 0.05)
+    monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.05)
+    monkeypatch.setattr(session_stream, "LATE_S_MAX", 60.0)
     monkeypatch.setattr("garbagetruck.client.session.stream.OPEN_S_MAX", 30.0)
 
 
@@ -69,10 +70,16 @@ async def test_broken_stream_is_opened_again_at_once(scene, monkeypatch):
         await eventually(lambda: attempts(scene.api) > 1 and streams(scene.api))
 
 
-async def test_i15_stream_leaves_a_node_that_is_cut_off(scene):
+@pytest.mark.parametrize("fault", ["cut off", "frozen"])
+async def test_i15_stream_leaves_a_failed_node_while_calls_succeed(scene, monkeypatch, fault):
+    monkeypatch.setattr(session_stream, "LATE_S_MAX", 60.0 if fault == "cut off" else 0.2)
     async with scene.session(resume=True) as session:
         await session.acquire(**thing("a"))
-        scene.gateway.leader_id = ""
+        if fault == "cut off":
+            scene.gateway.leader_id = ""
+        else:
+            monkeypatch.setattr(session_stream, "_due_in_ms", lambda *_: asyncio.Event().wait())
+            monkeypatch.setattr("garbagetruck.client.session.stream.OPEN_S_MAX", 0.0)
 
         async def is_replaced():
             await session.release(await session.acquire("b"))
