@@ -59,7 +59,8 @@ class Attachment {
     const how = { chosen: client, signal, firstMsMax: SILENCE_MS_MAX, silenceMsMax: SILENCE_MS_MAX };
     let pauseMs = 0;
     try {
-      for await (const { validForMs } of way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how)) {
+      const responses = way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how);
+      for await (const { validForMs } of responses) {
         if (signal.aborted) break;
         if (this.#counting !== stream) this.#counting?.cancel.abort();
         this.#counting = stream;

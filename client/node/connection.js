@@ -337,7 +337,7 @@ class Connection {
       const bytes = encode(method.resolvedRequestType, { namespace, ...fields });
       for await (const { response, failure } of endpoint.stream(pathOf(method), bytes, metadata, how)) {
         if (failure) throw errorOfCall(failure);
-        yield response;
+        yield decode(method.resolvedResponseType, response);
       }
     }
     const { token } = this.#credentials;

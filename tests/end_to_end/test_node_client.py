@@ -195,7 +195,7 @@ async def attaching(script):
     """`async with attaching(ttl_ms) as node` runs SESSIONS. `node.streams` holds the open streams."""
 
     @asynccontextmanager
-    async def run(ttl_ms, *, level=10, resume=True, answer=None, **given):
+    async def run(ttl_ms, *, level=10, resume=True, answer=None, valid_for_ms=3_600_000, **given):
         header, seen = {"feature_level": level}, asyncio.Event()
 
         async def stream(request, context):
@@ -204,7 +204,7 @@ async def attaching(script):
             )
             node.streams.append(each)
             context.add_done_callback(lambda _: node.streams.remove(each))
-            yield session_pb2.AttachSessionResponse(valid_for_ms=3_600_000)
+            yield session_pb2.AttachSessionResponse(valid_for_ms=valid_for_ms)
             await each.end.wait()
 
         async def when_seen(request, context):
@@ -235,6 +235,11 @@ async def test_streams_leave_room_for_heartbeats(attaching):
     async with attaching(3_600_000, count=101) as node:
         await eventually(lambda: len(node.streams) == 101)
         assert sorted(Counter(each.peer for each in node.streams).values()) == [1, 50, 50]
+
+
+async def test_i15_stream_is_replaced_when_it_is_no_longer_valid(attaching):
+    async with attaching(300, valid_for_ms=0) as node:
+        await eventually(lambda: len(node.requests("AttachSession")) > 1)
 
 
 @pytest.mark.long
