@@ -386,7 +386,7 @@ class Heartbeat {
     tell({ key: this.#key, record: this.#record, event: isRestored ? "restored" : "resumed" });
   }
 
-  /** A lease that the restored cluster lacks, or has ended, is refused, which is as good. */
+  /** The restored cluster refuses to release a lease that it lacks or has ended. That is harmless. */
   async #repeatReleases() {
     this.#leaked.noteRestore();
     for (const keepResource of [true, false]) {
