@@ -4,7 +4,6 @@
 """
 
 import asyncio
-import math
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -23,7 +22,7 @@ for all streams together, within those bounds."""
 AGE_MS_MAX = 1_000
 """A follower's clock moves only with entries. An older entry suggests an outage, in which cluster time stands still."""
 LATE_S_MAX = 2.0
-PROBE_S = 0.05
+PROBE_S = 0.1
 PROBE_EVERY_S = 1.0
 """A proxy may notice that a client was killed only when it passes on a response. So one comes shortly before each
 renewal, but so rarely that an hour's responses fit into the client's window."""
@@ -38,21 +37,24 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     await lease.renew_one_session(call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,)))
     if await _due_in_ms(call, request.session_id) is None:
         await call.read()  # the session has not reached this node yet
-    loop, responded_s, quiet_s, retry_s = asyncio.get_running_loop(), -math.inf, 0.0, RETRY_S_MIN
+    loop, respond_at_s, probe_at_s, retry_s = asyncio.get_running_loop(), 0.0, 0.0, RETRY_S_MIN
     while (due_in_ms := await _due_in_ms(call, request.session_id)) is not None:
-        if loop.time() - responded_s >= (quiet_s if due_in_ms > 0 else PROBE_EVERY_S):
+        probes = due_in_ms <= 0 and loop.time() >= probe_at_s
+        if probes or loop.time() >= respond_at_s:
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
             yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
-            responded_s = loop.time()
+            respond_at_s = loop.time() + quiet_s
+        if probes:
+            probe_at_s = loop.time() + PROBE_EVERY_S
+            await asyncio.sleep(PROBE_S)
         if due_in_ms > 0:
             wait_s, retry_s = due_in_ms / 1_000, RETRY_S_MIN
         else:
             wait_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
-            await asyncio.sleep(PROBE_S)
             with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
                 await _renew(call, request)
-        await asyncio.sleep(min(wait_s, responded_s + quiet_s - loop.time()))
+        await asyncio.sleep(min(wait_s, respond_at_s - loop.time()))
 
 
 async def _due_in_ms(call: Call, session_id: str) -> int | None:

@@ -53,6 +53,15 @@ async def test_idle_stream_gets_responses_and_writes_nothing(api, monkeypatch):
             assert await stream.read() is not grpc.aio.EOF
 
 
+async def test_response_comes_before_a_renewal(api):
+    """A proxy may need it to notice that the client is gone."""
+    session, stream = await attached(api)
+    pass_time(api, 150)
+    await eventually(lambda: left_ms(api, session) == TTL_MS)
+    async with asyncio.timeout(session_stream.QUIET_S_MIN / 2):
+        assert (await stream.read()).valid_for_ms
+
+
 async def test_stream_outlasts_an_election(api):
     session, _stream = await attached(api)
     api.gateway.failure = NoLeader("none")
