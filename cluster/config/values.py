@@ -163,7 +163,7 @@ def share(minimum: float, maximum: float) -> ValueKind[float]:
 def duration(minimum_ms: int, maximum_ms: int) -> ValueKind[int]:
     """A duration is written with its unit, and parsed into milliseconds."""
     bounds = f"{format_duration(minimum_ms)} to {format_duration(maximum_ms)}"
-    remedy = f"write a duration from {bounds} with its unit, as in 1500ms, 30s, 5m, 2h or 7d"
+    remedy = f"write a duration from {bounds} with its unit, as in 1500ms, 30s, 5m, 2h, 7d or 2w"
 
     def parse(raw: object) -> int:
         if not isinstance(raw, str):

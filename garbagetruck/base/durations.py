@@ -1,4 +1,4 @@
-"""Parses and prints durations such as `1500ms`, `30s`, `5m`, `1h30m` and `7d`, for flags and configuration.
+"""Parses and prints durations such as `1500ms`, `30s`, `5m`, `1h30m`, `7d` and `2w`, for flags and configuration.
 
 A duration is a whole, non-negative number of milliseconds, and `parse_duration_ms(format_duration(n)) == n`. The caller
 checks bounds and names its own key or flag.
@@ -11,9 +11,11 @@ DURATION_MS_MAX = 2**53
 """A longer duration is a typing error, and JSON readers would round it."""
 
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_READ_UNIT_MS = {**_UNIT_MS, "w": 7 * _UNIT_MS["d"]}
+"""Weeks are never written: stored sentences have durations, and older versions read what this one writes."""
 _DIGITS_MAX = 17
 """So many digits exceed the longest duration in any unit, so further ones are not read."""
-_PATTERN = re.compile("".join(rf"(?:(?P<{unit}>[0-9]+(?:\.[0-9]{{1,9}})?){unit})?" for unit in reversed(_UNIT_MS)))
+_PATTERN = re.compile("".join(rf"(?:(?P<{unit}>[0-9]+(?:\.[0-9]{{1,9}})?){unit})?" for unit in reversed(_READ_UNIT_MS)))
 
 
 class DurationError(ValueError):
@@ -28,11 +30,13 @@ def parse_duration_ms(text: str) -> int:
     shown = reprlib.repr(text)
     match = _PATTERN.fullmatch(text.strip())
     if match is None or not match[0]:
-        raise DurationError(f"{shown} is not a duration; write a number and a unit, as in 1500ms, 30s, 5m, 2h or 7d")
+        raise DurationError(
+            f"{shown} is not a duration; write a number and a unit, as in 1500ms, 30s, 5m, 2h, 7d or 2w"
+        )
     duration_ms = 0
     for unit, number in match.groupdict("0").items():
         whole, _, fraction = number.lstrip("0").partition(".")
-        part_ms, rest = divmod(int(whole[:_DIGITS_MAX] + fraction or "0") * _UNIT_MS[unit], 10 ** len(fraction))
+        part_ms, rest = divmod(int(whole[:_DIGITS_MAX] + fraction or "0") * _READ_UNIT_MS[unit], 10 ** len(fraction))
         if rest:
             raise DurationError(f"{shown} is finer than a millisecond; round it to whole milliseconds")
         duration_ms += part_ms

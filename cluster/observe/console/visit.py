@@ -39,8 +39,7 @@ FIRST_SAMPLE_S = 0.25
 """How often a starting node looks whether it can take its first sample."""
 SAMPLES_MAX = 60
 BLANK_AT_UNIT = re.compile(r" (?![0-9])|(?<![0-9]) ")
-WEEKS = re.compile(r"\A([0-9]{1,6})(?:weeks?|w)\Z", re.IGNORECASE)
-UNIT_WORD = re.compile(r"(?:day|hour|minute|min|second)s?", re.IGNORECASE)
+UNIT_WORD = re.compile(r"(?:week|day|hour|minute|min|second)s?|w", re.IGNORECASE)
 
 
 class Invoke(Protocol):
@@ -117,7 +116,7 @@ class Visit:
     def duration_ms(self, name: str, default: str = "") -> int:
         """A field such as `36h`, `60 days` or `2 weeks`. Months and years are refused, since their lengths vary."""
         typed = self.get(name) or default
-        text = WEEKS.sub(lambda found: f"{7 * int(found[1])}d", BLANK_AT_UNIT.sub("", typed))
+        text = BLANK_AT_UNIT.sub("", typed)
         try:
             return parse_duration_ms(UNIT_WORD.sub(lambda found: found[0][0].lower(), text))
         except DurationError:

@@ -21,6 +21,8 @@ from garbagetruck.base.durations import (
         ("5m", 300_000),
         ("2h", 7_200_000),
         ("7d", 604_800_000),
+        ("2w", 1_209_600_000),
+        ("1w1d", 691_200_000),
         ("0s", 0),
         ("1h30m", 5_400_000),
         ("1m0.05s30ms", 60_080),
@@ -46,7 +48,8 @@ def test_a_number_and_a_unit_are_a_duration(text: str, duration_ms: int) -> None
         "1s1s",
         "1h30",
         "0.5ms",
-        "1w",
+        "1d1w",
+        "1y",
         "1S",
         "٣s",
         "nan",
@@ -87,3 +90,8 @@ def test_formatted_duration_round_trips(duration_ms: int) -> None:
 )
 def test_remaining_time_shows_two_largest_units(duration_ms: int, shown: str) -> None:
     assert format_remaining(duration_ms) == shown
+
+
+def test_weeks_are_written_as_days() -> None:
+    """Stored sentences have durations, and older clients read what the nodes write."""
+    assert format_duration(parse_duration_ms("2w")) == format_remaining(parse_duration_ms("2w")) == "14d"

@@ -89,7 +89,16 @@ async def test_keep_for_holds_until_the_announced_end(site):
 
 
 @pytest.mark.parametrize(
-    ("typed", "hours"), [("36h", 36), (" 60 Days ", 1_440), ("2 weeks", 336), ("1 day 12 hours", 36), ("120 min", 2)]
+    ("typed", "hours"),
+    [
+        ("36h", 36),
+        (" 60 Days ", 1_440),
+        ("2 weeks", 336),
+        ("2W", 336),
+        ("1 week 2 days", 216),
+        ("1 day 12 hours", 36),
+        ("120 min", 2),
+    ],
 )
 def test_durations_are_read_as_people_type_them(typed, hours):
     assert Visit(None, None, "", [("duration", typed)]).duration_ms("duration") == hours * HOUR_MS
