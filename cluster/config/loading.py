@@ -168,8 +168,9 @@ def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, An
 
 
 def with_further_handlers(tables: Mapping[str, Any], further: Mapping[str, Any]) -> dict[str, Any]:
-    """A further table replaces one of the same name, but adds to `file`."""
-    joined = {**tables, **further}
+    """A further table replaces one of the same name, but adds to `file`. One with a `default_root` comes first."""
+    first = {name: each for name, each in further.items() if isinstance(each, Mapping) and each.get("default_root")}
+    joined = {**first, **tables, **further}
     if isinstance(tables.get("file"), Mapping):
         joined["file"] = {**tables["file"], **further.get("file", {})}
     return joined

@@ -208,6 +208,20 @@ def test_extra_handlers_are_added_to_defaults(tmp_path: Path) -> None:
     assert kinds == {"index": "http", "file": "file", "worker": "worker", "host": "worker"}
 
 
+def test_default_root_of_handlers_file_comes_first(tmp_path):
+    def defaults():
+        handlers = load_settings(cluster.nodes[0].config, {}).settings.handlers
+        return [name for name, each in handlers.items() if each.options.get("default_root")]
+
+    more = tmp_path / "more.toml"
+    more.write_text(table := f'[handlers.scratch]\nkind = "file"\nroots = ["{tmp_path}/scratch"]\n')
+    cluster = prepared(options := UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
+    assert defaults() == ["file"]
+    more.write_text(f"{table}default_root = true\n")
+    copy_handlers(cluster.folder, options)
+    assert defaults() == ["scratch", "file"]
+
+
 def test_user_handler_overrides_default_worker(tmp_path):
     more = tmp_path / "more.toml"
     options = UpOptions(data_dir=tmp_path, nodes=1, handlers=more)
