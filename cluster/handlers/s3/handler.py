@@ -14,6 +14,7 @@ Invariants:
 
 - Everything that is deleted is part of the committed identity.
 - An empty list does not prove absence (I13). A key is looked up, and a prefix is listed again after its deletions.
+  What is still listed then is not deleted, whatever the store has answered.
 - One attempt removes at most `objects_max` objects, and as many uploads. With versions that bound is at least two.
 
 Must not know: botocore.
@@ -39,7 +40,7 @@ from garbagetruck.cluster.handlers.s3.looks import Looks, Shared
 from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate, stores_of
 from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal
-from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store
+from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, UNSPELLED, Store
 
 CHECK_TIMEOUT_S = 20.0
 REACH_EVERY_S = 10.0
@@ -196,8 +197,10 @@ class S3Handler(BatchHandler):
             )
         removal = Removal(self._store, self._batches, listing.place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
-        if listing.place.is_prefix and listing.found and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
-            result = await self._look_again(listing.place, listing.found) or result
+        if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
+            result = await self._look_again(listing) or result
+            if result.verdict is Verdict.FAILED:
+                return result  # without a size: the store's answers did not tell what went
         if result.verdict is Verdict.GOES_ON:
             portion = (call.idempotency_key, call.identity)
             if portion in self._portions:  # or attempts would follow each other for ever, without a pause
@@ -205,13 +208,22 @@ class S3Handler(BatchHandler):
             self._portions.append(portion)
         return replace(result, removed_bytes=removal.removed_bytes)
 
-    async def _look_again(self, place: Place, deleted: Sequence[ObjectVersion]) -> CleanupResult | None:
-        """Go on if the deleted objects have hidden others. Anything else that is listed now was written since."""
+    async def _look_again(self, removed: Contents) -> CleanupResult | None:
+        """Fail if a removed thing is still listed, and go on if one has hidden others. The rest was written since."""
+        store, bucket, prefix, limit = self._store, removed.place.bucket, removed.place.key, self._options.objects_max
         try:
-            left, _ = await self._store.below(place.bucket, place.key, self._options.objects_max, confirm=False)
+            left = (await store.below(bucket, prefix, limit, confirm=False))[0] if removed.found else []
+            uploads = (await store.uploads_below(bucket, prefix, limit))[0] if removed.uploads else []
         except StoreError as error:
             return CleanupResult.goes_on(f"all that was listed is removed, but a second look failed: {error}")
-        folders = tuple(f"{each.key}/" for each in deleted)
+        before = {*removed.uploads, *(replace(each, is_latest=True) for each in removed.found)}
+        stayed = [each.key for each in left if replace(each, is_latest=True) in before]
+        if stayed := stayed + [each.key for each in uploads if each in before]:
+            others = f" and {len(stayed) - 1} more" if stayed[1:] else ""
+            why = f", and its list has {UNSPELLED} in place of a control character" if UNSPELLED in stayed[0] else ""
+            problem = f"the store still lists {stayed[0]!r}{others} after it called that deleted or gone{why}"
+            return CleanupResult.failed(f"{problem}; remove it with the store's own tools", of_target=True)
+        folders = tuple(f"{each.key}/" for each in removed.found)
         if any(each.key.startswith(folders) for each in left):
             return CleanupResult.goes_on("the objects that were removed have hidden others")
         return None

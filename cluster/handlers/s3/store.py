@@ -19,6 +19,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from email.utils import parsedate_to_datetime
+from functools import partial
 from http import HTTPStatus
 from typing import Any
 from xml.sax.saxutils import escape
@@ -38,6 +39,9 @@ SETTLED_S = 2.0
 
 NULL_VERSION = "null"
 """The id of what was written without versioning. The next such write has it, too. Every store takes it."""
+
+UNSPELLED = "\N{REPLACEMENT CHARACTER}"
+"""What a list that is not encoded has for a character that XML cannot hold. SeaweedFS encodes only lists of objects."""
 
 _MINIO_HOST_ID = re.compile(r"[0-9a-f]{64}")
 """Tells MinIO behind a proxy that replaces the header `Server`."""
@@ -255,7 +259,11 @@ class Store:
         def read(page: Answer) -> list[Upload]:
             return [Upload(each["Key"], each["UploadId"]) for each in page.entries["Upload"]]
 
-        return await self._listed("list_multipart_uploads", read, limit, bucket, prefix=prefix)
+        listed = partial(self._listed, "list_multipart_uploads", read, limit, bucket, prefix=prefix)
+        found, more = await listed()
+        if self.is_minio and any(UNSPELLED in each.key for each in found):
+            return await listed(**{"encoding-type": "url"})  # SeaweedFS would only claim to have encoded it
+        return found, more
 
     async def uploads_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """As `uploads`, also where the store lists only those of one exact key or of the whole bucket, as MinIO."""
@@ -334,6 +342,11 @@ class Store:
                 found += _below(arguments["prefix"], operation, read(page))
                 if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
+                if last := _unspelled_end(page):  # the next page would begin too late, and leave keys out
+                    if found:
+                        return found, True
+                    problem = f"{operation}: the store cannot list what follows {last!r}, which has a control character"
+                    raise StoreError(f"{problem}; remove its versions with the store's own tools", of_target=True)
         return found, False
 
     async def _pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
@@ -455,6 +468,12 @@ def _check_named(operation: str, answer: Answer) -> None:
     """
     if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
         raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")
+
+
+def _unspelled_end(page: Answer) -> str:
+    """The key from which the next page would go on, if the store may have spelled it wrongly."""
+    is_doubtful = page.fields.get("IsTruncated") == "true" and page.fields.get("EncodingType") != "url"
+    return last if is_doubtful and UNSPELLED in (last := page.fields.get("NextKeyMarker", "")) else ""
 
 
 def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:

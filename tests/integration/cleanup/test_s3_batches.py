@@ -148,9 +148,11 @@ async def test_i13_bad_batch_response_confirms_no_deletion(monkeypatch):
             assert "0 of 4 were removed" in result.error
 
 
-async def test_i13_missing_versions_are_already_gone():
+async def test_i13_missing_versions_are_gone_once_unlisted():
     vendor = Batching(*JOB)
     vendor.refusals = dict.fromkeys(JOB, "NoSuchVersion")
+    assert "still lists" in (await cleaned(vendor)).error
+    vendor.intercept = lambda request: vendor.objects.clear() if request.method == "POST" else None
     assert await cleaned(vendor) == CleanupResult.already_gone()
 
 

@@ -190,3 +190,46 @@ async def test_i5_null_version_is_observed_as_unfenced(minio, fence):
             assert (await handler.observe(excluded)).startswith(UNFENCED)
         assert not (await handler.observe({"key": "u/a"})).startswith(UNFENCED)
         await clean_to_the_end(handler, {"prefix": "t/"})
+
+
+UNSPELLABLE = "t/p/b\x01c"
+"""XML cannot hold it, so a list that is not encoded has U+FFFD in its place."""
+
+
+async def attempt_to_the_end(handler):
+    for _ in range(10):
+        if (result := await attempt(handler, {"prefix": "t/p/"})).verdict is not Verdict.GOES_ON:
+            return result
+    raise AssertionError("the attempts never end")
+
+
+@pytest.mark.parametrize(("fence", "page_max"), [("version", 2), pytest.param("none", 1_000, marks=pytest.mark.long)])
+async def test_i13_seaweedfs_object_that_stays_listed_fails(versioned, fence, page_max, monkeypatch):
+    monkeypatch.setattr("garbagetruck.cluster.handlers.s3.store.PAGE_MAX", page_max)
+    await write(versioned, *(keys := ("t/p/a", UNSPELLABLE, "t/p/b1", "t/p/z")))
+    async with versioned.handler(fence) as handler:
+        for _ in range(2):
+            result = await attempt_to_the_end(handler)
+            assert (result.verdict, result.of_target, result.untouched) == (Verdict.FAILED, True, False)
+            assert "still lists 't/p/b\ufffdc'" in result.error
+            assert await readable(versioned, *keys) == [UNSPELLABLE]
+
+
+@pytest.mark.long
+async def test_i13_seaweedfs_marker_that_hides_keys_fails(versioned, monkeypatch):
+    monkeypatch.setattr("garbagetruck.cluster.handlers.s3.store.PAGE_MAX", 2)
+    await write(versioned, UNSPELLABLE, "t/p/b1")
+    await versioned.client.delete_object(Bucket=versioned.name, Key=UNSPELLABLE)
+    async with versioned.handler("none") as handler:
+        with pytest.raises(ObservationError, match="cannot list what follows"):
+            await attempt_to_the_end(handler)
+
+
+@pytest.mark.parametrize(("server", "left"), [("s3_server", 1), ("minio_server", 0)])
+async def test_i13_upload_with_an_odd_key_is_aborted_or_fails(request, server, left):
+    async with bucket_of(request.getfixturevalue(server), versioned=False) as bucket:
+        for key in UNSPELLABLE, "t/p/a+b%20c d":
+            await bucket.begin_upload(key)
+        async with bucket.handler("none") as handler:
+            assert (await attempt_to_the_end(handler)).verdict is (Verdict.FAILED if left else Verdict.DONE)
+        assert len(await bucket.uploads()) == left
