@@ -97,6 +97,12 @@ def compare(handler: str, sights: Sights, records: Records) -> Comparison:
     return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), is_refused, unidentified)
 
 
+def accepted(comparison: Comparison, row: HandlerStores | None) -> Stores:
+    """The stores that a node sees, except that a move counts only once an operator has accepted it."""
+    recorded = {each.name: each for each in row.stores} if row and comparison.problem else {}
+    return tuple(recorded.get(each.name, each) for each in comparison.stores)
+
+
 def _scheme(store: StoreRecord) -> str:
     return store.prefix.partition(":")[0]
 

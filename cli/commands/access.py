@@ -66,7 +66,8 @@ def check(
 ) -> None:
     """Check a grants file, and say what it would do to the leases that exist.
 
-    Nothing is changed. Exit code 1: the file is not valid; 5: some leases could not be renewed any more.
+    It warns of `cleanups` that match no store, and changes nothing. Exit code 1: the file is not valid; 5: some leases
+    could not be renewed any more.
     """
     try:
         content = grants.read_grants(file)
@@ -88,6 +89,9 @@ def check(
         except typer.Exit:
             note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
             raise
+        for warning in fields["warnings"]:
+            note(f"Warning: {warning}")
+        fields["warnings"] = [*warnings, *fields["warnings"]]
     if invocation.output in {Output.TABLE, Output.WIDE}:
         changes = [] if offline else fields["changes"] or ["It changes nothing."]
         say("\n".join(map(printable, [valid, *changes])))

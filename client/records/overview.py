@@ -126,6 +126,8 @@ class GrantsCheck:
     changes: tuple[str, ...]
     leases_refused: int
     resources_held: int
+    warnings: tuple[str, ...] = ()
+    """One for each entry of `cleanups` that allows nothing, as when it matches no store."""
 
 
 @dataclass(frozen=True, slots=True)

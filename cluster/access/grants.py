@@ -37,7 +37,10 @@ REQUESTS_PER_SECOND = 5_000
 _LISTS = {
     "namespaces": (rf"\*|{NAMESPACE_FORM.pattern}", 'a namespace, or "*" for all'),
     "resources": (r".*[^*]", 'a name, or a prefix that ends in "/"; leave the key out for all'),
-    "cleanups": (r"\*|[a-z0-9+.-]+:/(?!/)[^*]*", 'a canonical target, a prefix such as "file:/srv/uploads/", or "*"'),
+    "cleanups": (
+        r"\*|[a-z0-9+.-]+:/(?!/)[^*]*|(?:s3://[^*/]+|file://(?=/)|(?=/))(?:/(?!\.\.?(?:/|$))[^*/]+)*/?",
+        'a path such as "/srv/uploads/" or a URL such as "s3://media/tmp/", without `*`, `..` and `//`; a target; or "*"',
+    ),
     "handlers": (r"[^*]+", "a handler's name; leave the key out for all"),
     "holders": (r"\*|[^*]+\*?", 'a name, which may end in "*"'),
 }
@@ -76,6 +79,8 @@ class Grant:
     requests_per_second: int = REQUESTS_PER_SECOND
     longer: tuple["Grant", ...] = field(default=(), repr=False)
     """The grants that take some of its default holders, as `web-api` does from `web`. They are not in the digest."""
+    spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    """The targets that the paths and URLs in `cleanups` mean on this node: see `spellings`."""
 
     def can(self, verb: str) -> bool:
         return verb in ROLES[self.role]
@@ -89,7 +94,7 @@ class Grant:
         return self.enters(namespace) and (not self.resources or _within(resource, self.resources))
 
     def may_clean(self, target: str) -> bool:
-        return ALL in self.cleanups or _within(target, self.cleanups)
+        return ALL in self.cleanups or _within(target, self.cleanups) or _within(target, self.spelled)
 
     def owns(self, namespace: str, holder: str) -> bool:
         return _matches(holder, self.holders) and not (self.longer and self.yields_to(namespace, holder))
@@ -245,7 +250,7 @@ def _grant(name: str, table: object) -> Grant:
         if "handlers" not in lists:
             raise GrantsError(f'{name}.handlers: is missing; name the handlers that it works for, as in ["carts"]')
         lists["cleanups"] = tuple(map(worker_prefix, lists["handlers"]))
-    return Grant(name, role, requests_per_second=rate, longer=(), **lists)
+    return Grant(name, role, requests_per_second=rate, longer=(), spelled=(), **lists)
 
 
 def _list(name: str, key: str, entries: object) -> tuple[str, ...]:

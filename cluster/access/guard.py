@@ -6,10 +6,12 @@ Invariants:
 """
 
 import asyncio
+import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +32,9 @@ from garbagetruck.cluster.access.certificates import (
 )
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
+from garbagetruck.cluster.access.spellings import Spellings
 from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
+from garbagetruck.cluster.machine.model import StoreRecord
 
 REFRESH_INTERVAL_S = 1.0
 LOG_INTERVAL_MS = 60_000
@@ -41,6 +45,7 @@ RECENT_MS = 3_600_000
 """A caller's expiry is reported for this long after its last call, and so is the removal of an authority."""
 ROWS_MAX = 200
 """The status has the latest refusals and the nearest expiries."""
+WARNINGS_MAX = 100
 NOBODY = Grant("", "monitor", ())
 
 _log = structlog.get_logger(__name__)
@@ -85,7 +90,10 @@ class AccessFacts:
 
 
 class Access:
-    """`load` and `refresh` block, and may run on any thread. The rest runs on the node's main loop."""
+    """`load`, `refresh`, `follow_links` and `warnings_of` block, and may run on any thread.
+
+    The rest runs on the node's main loop.
+    """
 
     def __init__(
         self,
@@ -115,6 +123,10 @@ class Access:
         self._others = other_certificates or {}
         self._lasting: dict[Credentials, Caller] = {}
         """What `identify` answers for the tokens that never expire."""
+        self._spellings = Spellings()
+        self._changing = threading.Lock()
+        """Grants and links change on a thread, and stores on the main loop."""
+        self._warned: tuple[Grants | None, Sequence[str]] = (None, ())
         self._content: bytes | None = None
         self._grants_problem = self._tls_problem = ""
         self._own_expiries: dict[str, int] = {}
@@ -136,16 +148,24 @@ class Access:
             self._use(load_certificates(self.tls))
         self.refresh()
 
-    async def follow(self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
-        """Refresh until cancelled. Returns at once if there are no files."""
+    async def follow(
+        self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]], has_caught_up: Callable[[], bool]
+    ) -> None:
+        """Refresh until cancelled. Returns at once if there are no files.
+
+        Grants are compared with the stores once the node has caught up, since only the log tells which have moved.
+        """
         while self._path or self.tls or self._others or self.history.has_authorities:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await run_blocking(self.refresh)
+            if self._warned[0] is not self.grants and has_caught_up():
+                self._warn()
 
     def refresh(self) -> None:
         """Read the files again."""
         if self._path is not None:
             self._grants_problem = _logged("grants_not_taken", self._take_grants(self._path), self._grants_problem)
+            self.follow_links()
         if self.tls is not None:
             self._tls_problem = _logged("api_tls_not_taken", self._take_certificates(self.tls), self._tls_problem)
         authorities = self.certificates.client_authority if self.certificates else None
@@ -179,11 +199,40 @@ class Access:
         except GrantsError as error:
             return f"{path}: {error}"
         self.history.take_grants(grants, self.wall_ms())
-        proofs = grants.by_proof.items()
-        self._lasting = {Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms}
-        self.grants = grants
+        self.follow_links(grants)
         _log.info("grants_taken", grants=len(self.grants.by_name), digest=self.grants.digest)
         return ""
+
+    def follow_links(self, new: Grants | None = None) -> None:
+        """Look where the paths in the grants lead now. Put `new` grants in force, if given."""
+        known = self._spellings
+        routes = known.with_routes(new or self.grants).routes if known.stores else {}
+        with self._changing:
+            if new or routes != self._spellings.routes:
+                self._spell(new or self.grants, replace(self._spellings, routes=routes))
+
+    def take_stores(self, stores: Mapping[str, Sequence[StoreRecord]]) -> None:
+        """The handlers' stores, as `Spellings` has them."""
+        with self._changing:
+            if stores != self._spellings.stores:
+                self._spell(self.grants, replace(self._spellings, stores=stores))
+
+    def _spell(self, grants: Grants, spellings: Spellings) -> None:
+        grants = spellings.applied(grants)
+        proofs = grants.by_proof.items()
+        self._lasting = {Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms}
+        self.grants, self._spellings = grants, spellings
+
+    def warnings_of(self, grants: Grants) -> list[str]:
+        """Which entries of these grants would allow nothing here."""
+        return list(islice(self._spellings.with_routes(grants).warnings(grants), WARNINGS_MAX))
+
+    def _warn(self) -> None:
+        grants = self.grants
+        warnings = list(islice(self._spellings.warnings(grants), WARNINGS_MAX))
+        for each in (each for each in warnings if each not in self._warned[1]):
+            _log.warning("grant_allows_nothing", reason=each)
+        self._warned = (grants, warnings)
 
     def _take_certificates(self, tls: ApiTls) -> str:
         before, now_ms = self.certificates, self.wall_ms()

@@ -251,6 +251,7 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
         old, new = call.node.access.grants, await asyncio.to_thread(parse_grants, request.content)
     except GrantsError as error:
         raise errors.invalid("content", str(error)) from None
+    warnings = await asyncio.to_thread(call.node.access.warnings_of, new)
     leases, resources = await _stranded(call, old, new)
     changes = dict(_changes(old, new))
     for name, by_holder in leases.items():
@@ -263,6 +264,7 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
         changes=[changes[name] for name in sorted(changes, key=lambda name: name not in leases)][:CHANGES_MAX],
         leases_refused=sum(each.total() for each in leases.values()),
         resources_held=len(set().union(*resources.values())),
+        warnings=[each[: errors.TEXT_BYTES_MAX] for each in warnings],
     )
 
 
@@ -280,7 +282,8 @@ def _changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
         if before is None or after is None:
             yield name, f"{name} {'is new' if before is None else 'goes'}"
             continue
-        keys = [each.name for each in fields(Grant) if _setting(before, each.name) != _setting(after, each.name)]
+        keys = [each.name for each in fields(Grant) if each.compare]
+        keys = [each for each in keys if _setting(before, each) != _setting(after, each)]
         keys = list(dict.fromkeys("holders" if each == "longer" else each for each in keys))
         keys += ["proofs"] if old_proofs[name] != new_proofs[name] else []
         lost = len(old_proofs[name].keys() - new_proofs[name].keys())

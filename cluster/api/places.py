@@ -132,7 +132,7 @@ def usable(call: Call, *, for_folders: bool = False) -> Iterator[Match]:
         if grant.may_clean(targets):
             yield folder
             continue
-        for allowed in grant.cleanups:
+        for allowed in (*grant.cleanups, *grant.spelled):
             if allowed.startswith(targets) and allowed.endswith("/"):
                 below = allowed[len(targets) : -1]
                 yield folder.child(unquote(below) if folder.is_in_bucket else below)

@@ -11,6 +11,7 @@ Must not know: what a handler does.
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -53,12 +54,13 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSetti
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource, StoreRecord
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import Leadership
+from garbagetruck.cluster.store_comparison import Sights
 
 SPACES_MAX = 100
 SPACE_CHARACTERS_MAX = 300
@@ -166,6 +168,17 @@ def check_handlers(handlers: Mapping[str, HandlerSettings], *, data_dir: Path | 
     remedy = "correct it, or the handler's table"
     around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in registry.check()]
     return (*map(problem_of, faults), *around)
+
+
+def configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
+    """The stores of the valid handlers, as a new cluster would spell them. Blocks."""
+
+    def resolved(store: StoreRecord) -> StoreRecord:
+        prefix = f"file:{os.path.realpath(store.place)}" if store.prefix == f"file:{store.place}" else store.prefix
+        return msgspec.structs.replace(store, prefix=prefix, spelling=prefix)
+
+    registry = build_registry(handlers.values(), run_blocking=run_directly, faults=[])
+    return registry.with_unlisted({name: tuple(map(resolved, stores)) for name, stores in registry.sights.items()})
 
 
 def problem_of(error: HandlerSettingsError) -> Problem:

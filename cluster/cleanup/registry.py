@@ -38,7 +38,7 @@ from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.handlers.s3 import s3_handler
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import sql_handlers
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.model import CleanupSpec, StoreRecord, worker_prefix
 from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
 
 _log = structlog.get_logger(__name__)
@@ -352,6 +352,16 @@ class HandlerRegistry:
     def stores_of(self, registered: Registered) -> Stores:
         sight = self._sights.get(id(registered.handler))
         return sight.stores if sight else describe(registered.settings, registered.list_stores(), {})
+
+    def with_unlisted(self, sights: Sights) -> Sights:
+        """For grants: a handler whose stores have no prefix gets one whose `spelling` tells how its targets begin."""
+
+        def stand_in(name: str) -> Stores:
+            handler = self._handlers[name].handler
+            start = worker_prefix(name)[:-1] if isinstance(handler, WorkerHandler) else f"{handler.scheme}:"
+            return (StoreRecord("", "", "", "", spelling=start),)
+
+        return {name: own if any(each.prefix for each in own) else stand_in(name) for name, own in sights.items()}
 
     def stores_seen(self, name: str) -> Stores:
         """The handler's stores as the cluster would record them; none while it cannot reach them."""

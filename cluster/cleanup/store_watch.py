@@ -10,7 +10,7 @@ Must not know: how stores are compared (`store_comparison`), or looked at (`regi
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import structlog
@@ -27,7 +27,16 @@ from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership
-from garbagetruck.cluster.store_comparison import Comparison, Sights, agreed, compare, dissent, in_use, with_stores
+from garbagetruck.cluster.store_comparison import (
+    Comparison,
+    Sights,
+    accepted,
+    agreed,
+    compare,
+    dissent,
+    in_use,
+    with_stores,
+)
 
 ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX = 0.05, 2.0
 ASK_TIMEOUT_S = 1.0
@@ -39,8 +48,17 @@ class StoreWatch(ApplyListener):
     """Runs on the node's main loop."""
 
     def __init__(
-        self, *, registry: HandlerRegistry, machine: Machine, peers: PeerStatus, leading: Leadership, queue: CommitQueue
+        self,
+        *,
+        registry: HandlerRegistry,
+        machine: Machine,
+        peers: PeerStatus,
+        leading: Leadership,
+        queue: CommitQueue,
+        on_spelled: Callable[[Sights], None],
     ) -> None:
+        """`on_spelled` gets the stores in which grants can name something, after each comparison."""
+        self._on_spelled = on_spelled
         self._registry = registry
         self._machine = machine
         self._peers = peers
@@ -76,8 +94,12 @@ class StoreWatch(ApplyListener):
         records, sights = self._machine.stores(), self._registry.sights
         self._compared = (self._machine.features.stores, *records.values())
         if not self._machine.features.stores:
+            self._on_spelled(self._registry.with_unlisted(sights))
             return
         found = {name: compare(name, sights, records) for name in sights}
+        self._on_spelled(
+            self._registry.with_unlisted({name: accepted(found[name], records.get(name)) for name in found})
+        )
         wanted = (name for name in in_use(sights, records) if found[name].new and not found[name].problem)
         unrecorded = {name: found[name] for name in wanted if self._registry.stores_seen(name)}
         if unrecorded != self._unrecorded:

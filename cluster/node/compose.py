@@ -393,6 +393,7 @@ class NodeParts:
             peers=self.board,
             leading=core.leadership,
             queue=core.queue,
+            on_spelled=core.access.take_stores,
         )
         self.mesh.serve(self.forward_handler.handle, self.board.own, lambda: known_places(core.directory.places))
 

@@ -14,8 +14,9 @@ from garbagetruck.base.reading import FileError, read_pem
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
+from garbagetruck.cluster.access.spellings import UNMATCHED, Spellings
 from garbagetruck.cluster.backup.storage_setup import check_access, history_warnings
-from garbagetruck.cluster.cleanup.adapters import check_handlers
+from garbagetruck.cluster.cleanup.adapters import check_handlers, configured_stores
 from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, postgres_settings, raft_settings
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
@@ -43,7 +44,7 @@ def check_configuration(
     for silent in _silent_members(settings):
         warn(f"Note: {silent}")
     problems = list(_check_surroundings(settings))
-    for warning in () if problems else history_warnings(settings.storage):
+    for warning in () if problems else (*history_warnings(settings.storage), *_grant_warnings(settings)):
         warn(f"Warning: {warning}")
     return [*problems, *check_handlers(settings.handlers, data_dir=settings.node.data_dir)]
 
@@ -79,6 +80,16 @@ def check_grants(path: Path | None) -> Iterator[Problem]:
         yield Problem("access.grants", error.what, error.remedy)
     except GrantsError as error:
         yield Problem("access.grants", f"{path}: {error}")
+
+
+def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
+    """The entries of valid grants that match no configured store."""
+    if settings.access.grants is None:
+        return
+    grants = parse_grants(read_grants(settings.access.grants))
+    for warning in Spellings(configured_stores(settings.handlers)).with_routes(grants).warnings(grants):
+        moved = " (a store that has moved keeps its first targets; `access check` knows those)"
+        yield warning + (moved if warning.endswith(UNMATCHED) else "")
 
 
 def _check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:

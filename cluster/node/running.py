@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 from typing_extensions import override
 
+from garbagetruck.cluster.access.guard import REFRESH_INTERVAL_S
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.members.identity import NodeIdentity
@@ -51,10 +52,15 @@ class Node(NodeParts):
     async def _start(self) -> None:
         core = self.core
         core.access.load()
-        self.tasks.start(core.access.follow(self.world.threads.run_blocking), "access-files")
+        run_blocking = self.world.threads.run_blocking
+        self.tasks.start(core.access.follow(run_blocking, lambda: core.enrolment.registered), "access-files")
         self._watch_stores()
         await self.world.handlers.start()
         self._started.append(self.world.handlers.stop)
+        if core.access.grants.by_name:
+            with contextlib.suppress(TimeoutError):  # a hanging disk keeps no node from starting
+                async with asyncio.timeout(REFRESH_INTERVAL_S):
+                    await run_blocking(core.access.follow_links)
         try:
             await core.log.start(core.applier)
         except OSError as error:

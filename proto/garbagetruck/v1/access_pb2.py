@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from garbagetruck.v1 import header_pb2 as garbagetruck_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cgarbagetruck/v1/access.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"|\n\x05Grant\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\r\n\x05verbs\x18\x03 \x03(\t\x12\x12\n\nnamespaces\x18\x04 \x03(\t\x12\x11\n\tresources\x18\x05 \x03(\t\x12\x10\n\x08\x63leanups\x18\x06 \x03(\t\x12\x0f\n\x07holders\x18\x07 \x03(\t\"\x0f\n\rWhoAmIRequest\"\x8f\x01\n\x0eWhoAmIResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x0c\n\x04mode\x18\x02 \x01(\t\x12%\n\x05grant\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Grant\x12\x17\n\x0f\x65xpires_wall_ms\x18\x04 \x01(\x03\"%\n\x12\x43heckGrantsRequest\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\"\x87\x01\n\x13\x43heckGrantsResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x0f\n\x07\x63hanges\x18\x02 \x03(\t\x12\x16\n\x0eleases_refused\x18\x03 \x01(\x03\x12\x16\n\x0eresources_held\x18\x04 \x01(\x03\"\xa3\x01\n\x0c\x41\x63\x63\x65ssStatus\x12\x0c\n\x04mode\x18\x01 \x01(\t\x12\x15\n\rgrants_digest\x18\x02 \x01(\t\x12\x16\n\x0egrants_problem\x18\x03 \x01(\t\x12+\n\x08refusals\x18\x04 \x03(\x0b\x32\x19.garbagetruck.v1.Refusals\x12)\n\x08\x65xpiries\x18\x05 \x03(\x0b\x32\x17.garbagetruck.v1.Expiry\"N\n\x08Refusals\x12\r\n\x05grant\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x03\x12\x14\n\x0clast_wall_ms\x18\x04 \x01(\x03\"/\n\x06\x45xpiry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpires_wall_ms\x18\x02 \x01(\x03\x32\xb4\x01\n\rAccessService\x12I\n\x06WhoAmI\x12\x1e.garbagetruck.v1.WhoAmIRequest\x1a\x1f.garbagetruck.v1.WhoAmIResponse\x12X\n\x0b\x43heckGrants\x12#.garbagetruck.v1.CheckGrantsRequest\x1a$.garbagetruck.v1.CheckGrantsResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cgarbagetruck/v1/access.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"|\n\x05Grant\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\r\n\x05verbs\x18\x03 \x03(\t\x12\x12\n\nnamespaces\x18\x04 \x03(\t\x12\x11\n\tresources\x18\x05 \x03(\t\x12\x10\n\x08\x63leanups\x18\x06 \x03(\t\x12\x0f\n\x07holders\x18\x07 \x03(\t\"\x0f\n\rWhoAmIRequest\"\x8f\x01\n\x0eWhoAmIResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x0c\n\x04mode\x18\x02 \x01(\t\x12%\n\x05grant\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Grant\x12\x17\n\x0f\x65xpires_wall_ms\x18\x04 \x01(\x03\"%\n\x12\x43heckGrantsRequest\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\"\x99\x01\n\x13\x43heckGrantsResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x0f\n\x07\x63hanges\x18\x02 \x03(\t\x12\x16\n\x0eleases_refused\x18\x03 \x01(\x03\x12\x16\n\x0eresources_held\x18\x04 \x01(\x03\x12\x10\n\x08warnings\x18\x05 \x03(\t\"\xa3\x01\n\x0c\x41\x63\x63\x65ssStatus\x12\x0c\n\x04mode\x18\x01 \x01(\t\x12\x15\n\rgrants_digest\x18\x02 \x01(\t\x12\x16\n\x0egrants_problem\x18\x03 \x01(\t\x12+\n\x08refusals\x18\x04 \x03(\x0b\x32\x19.garbagetruck.v1.Refusals\x12)\n\x08\x65xpiries\x18\x05 \x03(\x0b\x32\x17.garbagetruck.v1.Expiry\"N\n\x08Refusals\x12\r\n\x05grant\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x03\x12\x14\n\x0clast_wall_ms\x18\x04 \x01(\x03\"/\n\x06\x45xpiry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x65xpires_wall_ms\x18\x02 \x01(\x03\x32\xb4\x01\n\rAccessService\x12I\n\x06WhoAmI\x12\x1e.garbagetruck.v1.WhoAmIRequest\x1a\x1f.garbagetruck.v1.WhoAmIResponse\x12X\n\x0b\x43heckGrants\x12#.garbagetruck.v1.CheckGrantsRequest\x1a$.garbagetruck.v1.CheckGrantsResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,13 +32,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKGRANTSREQUEST']._serialized_start=368
   _globals['_CHECKGRANTSREQUEST']._serialized_end=405
   _globals['_CHECKGRANTSRESPONSE']._serialized_start=408
-  _globals['_CHECKGRANTSRESPONSE']._serialized_end=543
-  _globals['_ACCESSSTATUS']._serialized_start=546
-  _globals['_ACCESSSTATUS']._serialized_end=709
-  _globals['_REFUSALS']._serialized_start=711
-  _globals['_REFUSALS']._serialized_end=789
-  _globals['_EXPIRY']._serialized_start=791
-  _globals['_EXPIRY']._serialized_end=838
-  _globals['_ACCESSSERVICE']._serialized_start=841
-  _globals['_ACCESSSERVICE']._serialized_end=1021
+  _globals['_CHECKGRANTSRESPONSE']._serialized_end=561
+  _globals['_ACCESSSTATUS']._serialized_start=564
+  _globals['_ACCESSSTATUS']._serialized_end=727
+  _globals['_REFUSALS']._serialized_start=729
+  _globals['_REFUSALS']._serialized_end=807
+  _globals['_EXPIRY']._serialized_start=809
+  _globals['_EXPIRY']._serialized_end=856
+  _globals['_ACCESSSERVICE']._serialized_start=859
+  _globals['_ACCESSSERVICE']._serialized_end=1039
 # @@protoc_insertion_point(module_scope)

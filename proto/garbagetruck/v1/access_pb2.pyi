@@ -162,6 +162,7 @@ class CheckGrantsResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     LEASES_REFUSED_FIELD_NUMBER: _builtins.int
     RESOURCES_HELD_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     leases_refused: _builtins.int
     """Active leases that no grant could renew."""
     resources_held: _builtins.int
@@ -174,6 +175,10 @@ class CheckGrantsResponse(_message.Message):
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """One sentence for each change."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """One sentence for each entry of `cleanups` that allows nothing in the stores of the answering node; the first 100."""
+
     def __init__(
         self,
         *,
@@ -181,10 +186,11 @@ class CheckGrantsResponse(_message.Message):
         changes: _abc.Iterable[_builtins.str] | None = ...,
         leases_refused: _builtins.int = ...,
         resources_held: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "header", b"header", "leases_refused", b"leases_refused", "resources_held", b"resources_held"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "header", b"header", "leases_refused", b"leases_refused", "resources_held", b"resources_held", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ MISTAKES = {
     "a.resources: must be a list": GOOD + "resources = []",
     "a.holders: must be a list": GOOD + 'holders = "a"',
     "a.resources[0]": GOOD + 'resources = ["uploads/*"]',
-    "a.cleanups[0]": GOOD + 'cleanups = ["s3://bucket/"]',
+    "a.cleanups[0]": GOOD + 'cleanups = ["s3://bucket/a*"]',
     "no-break spaces": GOOD.replace(" = ", " =\N{NO-BREAK SPACE}"),
     "a.role": GOOD.replace("client", "root"),
     "a.namespaces: is missing": GOOD.replace("namespaces", "#"),

@@ -66,6 +66,17 @@ def test_each_mistake_is_named(flags, said):
     assert said in check(flags)
 
 
+def test_grant_that_matches_no_store_is_a_warning(tmp_path):
+    (tmp_path / "real").mkdir()
+    (tmp_path / "link").symlink_to("real")
+    (tmp_path / "n1.toml").write_text(f'{CONFIG}handlers.file.roots = ["{tmp_path}/link"]')
+    with (tmp_path / "grants.toml").open("a") as file:
+        file.write(f'\ncleanups = ["file:{tmp_path}/real/a/", "{tmp_path}/link/", "s3://media/"]')
+    warning, verdict = check(ENFORCE).splitlines()
+    assert warning.startswith('Warning: me.cleanups: "s3://media/" allows nothing: it matches no store')
+    assert verdict == "n1.toml: nothing is wrong"
+
+
 def test_server_only_certificate_needs_client_one(tmp_path):
     authority = issuing.ensure_authority(tmp_path, "ca", "c", NOW)
     issuing.write(tmp_path, "server", issuing.make_api(authority, ["n1"], now=NOW, days=90))

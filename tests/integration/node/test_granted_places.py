@@ -1,0 +1,54 @@
+"""One whole node whose grants name folders as programs do."""
+
+import pytest
+from structlog.testing import capture_logs
+
+import garbagetruck
+from garbagetruck import Cleanup
+from garbagetruck.client.errors import PermissionDenied
+from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from tests.support.one_node import prepared, running
+from tests.support.waiting import eventually
+from tests.unit.api.callers import grant, token
+from tests.unit.cli.running import as_printed
+
+
+async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
+    place, old, new, grants = prepared(tmp_path / "up"), tmp_path / "old", tmp_path / "new", tmp_path / "grants.toml"
+    (tmp_path / "alias").symlink_to("new")
+    (tmp_path / "ann").write_text(token("ann"))
+    grants.write_text(grant("ann", "admin", cleanups=["*"]) + grant("app", "client", cleanups=[f"{tmp_path}/alias/t/"]))
+    check = f"garbagetruck access check {grants} --token-file {tmp_path}/ann --endpoints {place.api}"
+
+    def configure(root):
+        (more := tmp_path / "more.toml").write_text(f'[handlers.data]\nkind = "file"\nroots.r = "{root}"\n')
+        options = UpOptions(data_dir=place.folder, nodes=1, base_port=place.base_port, grants=grants, handlers=more)
+        prepare(plan(options, new_cluster_id="tests"), options)
+
+    async def acquire(truck, path):
+        await truck.acquire(path, ttl=600, cleanup=Cleanup("data", path=path))
+        return (await truck.resources.get(path)).target
+
+    old.mkdir()
+    configure(old)
+    ann, app = (garbagetruck.connect(place.api, timeout=30, token=token(each)) for each in ("ann", "app"))
+    with capture_logs() as logged:
+        async with running(place, bootstrap=True) as node, ann:
+            await node.become_ready()
+            await acquire(ann, "a")
+            await eventually(lambda: node.core.machine.stores()["data"].stores)
+            await eventually(lambda: any("/alias/t/" in each.get("reason", "") for each in logged))
+            assert "matches no store" in (await as_printed(check)).stderr
+    old.rename(new)
+    configure(new)
+    async with running(place, bootstrap=False) as node, app:
+        await node.become_ready()
+        with pytest.raises(PermissionDenied):
+            await acquire(app, "t/a")
+        await as_printed(f"garbagetruck handler accept data --yes --token-file {tmp_path}/ann --endpoints {place.api}")
+        assert await acquire(app, "t/a") == f"file:{old}/t/a"
+        with pytest.raises(PermissionDenied):
+            await acquire(app, "u/a")
+        async with app.temp_file(new / "t") as made:
+            assert made.path.parent == new / "t"
+        assert (await as_printed(check)).output.splitlines()[1:] == ["It changes nothing."]
