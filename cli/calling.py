@@ -11,18 +11,23 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import unquote
 
 import typer
 
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
+from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.advice import advised
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, note
-from garbagetruck.client import Listing, Page, Tls, Truck, World, connect, errors, real_world
+from garbagetruck.client import Listing, Page, Story, Tls, Truck, World, connect, errors, real_world
 from garbagetruck.client.calls import leases
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import addresses_of
+from garbagetruck.client.records.overview import Grant
 
 T = TypeVar("T")
 
@@ -32,10 +37,13 @@ PAGE_ITEMS_MAX = 1_000
 """How many items the API gives in one page."""
 
 
-def call(invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh_ids: bool = False) -> T:
+def call(
+    invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh_ids: bool = False, locates: bool = True
+) -> T:
     """Run `work` with a connected client. A failure ends the process with the matching exit code.
 
     `fresh_ids`: `work` makes different changes, and itself gives --request-id to the one that it is meant for.
+    `locates`: if the command's resource is not found, say where else it is.
     """
     world = real_world()
     used_ids: deque[str] = deque(maxlen=2)  # only a single id is of use
@@ -48,7 +56,13 @@ def call(invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh
 
     async def connected() -> T:
         async with connection as truck:
-            return await work(truck)
+            try:
+                return await work(truck)
+            except (errors.ResourceNotFound, errors.CleanupNotFound):
+                if locates and (found := await locate(invocation, truck)):
+                    there = advised(found[0], "resource explain", found[0].resource)
+                    note(f"Namespace {found[0].namespace} knows {printable(found[0].resource)}; see {there}.")
+                raise
 
     try:
         return asyncio.run(connected())
@@ -57,6 +71,45 @@ def call(invocation: Invocation, work: Callable[[Truck], Awaitable[T]], *, fresh
         raise typer.Exit(exit_code(error)) from error
     except KeyboardInterrupt as interrupt:
         raise typer.Exit(Exit.INTERRUPTED) from interrupt
+
+
+async def locate(invocation: Invocation, truck: Truck) -> tuple[Invocation, Story] | None:
+    """Find the command's path or URL under its other spellings, and in the other namespaces that the caller may see.
+
+    It prefers a resource that is not cleaned yet, and asks nothing that would count as a refusal.
+    """
+    names, found = _names_of(invocation.resource), []
+    with suppress(errors.GarbageTruckError):  # the command's own error is the one to report
+        who = await truck.access.who() if names else None
+        grant = who.grant if who and who.mode != "off" else None
+        namespaces = [each.name async for each in truck.namespaces.list()] if names else []
+        for namespace in sorted(namespaces, key=lambda each: each != invocation.namespace):
+            async with client_of(there := dataclasses.replace(invocation, namespace=namespace)) as client:
+                for name in names:
+                    is_new = (namespace, name) != (invocation.namespace, invocation.resource)
+                    if is_new and (grant is None or _may_read(grant, namespace, name)):
+                        with suppress(errors.NotFound):
+                            found.append(
+                                (dataclasses.replace(there, resource=name), await client.resources.explain(name))
+                            )
+    return min(found, key=lambda each: each[1].resource is None or each[1].resource.state == "cleaned", default=None)
+
+
+def _may_read(grant: Grant, namespace: str, name: str) -> bool:
+    covering = (name.startswith(each) if each.endswith("/") else name == each for each in grant.resources)
+    enters = not {namespace, "*"}.isdisjoint(grant.namespaces)
+    return "read" in grant.verbs and enters and (not grant.resources or any(covering))
+
+
+def _names_of(typed: str) -> list[str]:
+    """The names that a temporary thing at this path or URL may have. None if the text is neither."""
+    if typed.startswith(BUCKET_SCHEME):
+        return [typed.rstrip("/"), f"{typed.rstrip('/')}/"]
+    path = Path(unquote(typed.removeprefix("file://")) if typed.startswith("file:///") else typed)
+    is_here = bool(typed) and os.path.lexists(path.parent if path.parent.parts else path)
+    if "\0" in str(path) or not (is_here or path.is_absolute() or typed.startswith("./")):
+        return []
+    return list(dict.fromkeys((os.path.realpath(path), str(path.absolute()))))
 
 
 async def together(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -25,7 +25,7 @@ from garbagetruck.cli.arguments.flags import (
     positive_duration_ms,
     read_choices,
 )
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, print_listing, together
+from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, locate, print_listing, together
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
@@ -41,7 +41,7 @@ from garbagetruck.client import (
     Story,
     Truck,
 )
-from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.client.errors import GarbageTruckError, PermissionDenied
 
 app = typer.Typer(name="resource", help="Show, explain, hold, forget and import resources.", no_args_is_help=True)
 app.add_typer(resource_import.app)
@@ -254,16 +254,28 @@ def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
 def explain(invocation: Invocation, resource: Name) -> None:
     """Explain why a resource was or was not cleaned.
 
-    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup.
+    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup. A path or
+    an s3:// URL is also looked up in the other namespaces that you may see.
     """
+
+    async def work(truck: Truck) -> tuple[Invocation, Story]:
+        try:
+            return invocation, await truck.resources.explain(resource)
+        except (NotFound, PermissionDenied):
+            if (found := await locate(invocation, truck)) is None:
+                raise
+        note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
+        return found
+
     try:
-        story = call(invocation, lambda truck: truck.resources.explain(resource))
+        invocation, story = call(invocation, work, locates=False)
     except typer.Exit as ended:
         path = Path(resource)
         is_here = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
         if ended.exit_code == Exit.NOT_FOUND and is_here:
             note(f"A temporary thing is named after its absolute path: {os.path.realpath(path)}")
         raise
+    resource = invocation.resource
     if invocation.output in {Output.TABLE, Output.WIDE}:
         invocation = about(invocation, resource, cleanups_in(story.resource))
         for line in story_lines(resource, story):

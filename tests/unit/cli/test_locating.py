@@ -1,0 +1,45 @@
+"""Commands find a path or URL that another namespace has, if the caller may see it."""
+
+import pytest
+
+from tests.unit.api.callers import grant, token
+from tests.unit.api.stand import closed, stand
+from tests.unit.cli.running import fields, output_of
+
+GRANTS = grant("ann", "admin") + grant("tenant", "viewer", ["media"]) + grant("stranger", "viewer", ["default"])
+
+
+@pytest.fixture
+async def api(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for each in "tenant", "stranger":
+        (tmp_path / each).write_text(token(each))
+    (tmp_path / "link").symlink_to(".")
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("ann"))
+    async with stand(access=closed(tmp_path, GRANTS)) as built:
+        await output_of(built, "namespace set media")
+        for each in f"{tmp_path}/a", "s3://media/tmp/b/", "name":
+            await output_of(built, f"lease acquire {each} --ttl 1h -n media")
+        yield built
+
+
+@pytest.mark.parametrize("typed", ["{}/a", "{}/a/", "{}/link/a", "file://{}/a", "./a", "{}/a --token-file tenant"])
+async def test_explain_finds_a_path_elsewhere(api, tmp_path, typed):
+    found = (await fields(api, f"resource explain {typed.format(tmp_path)}"))["resource"]
+    assert (found["namespace"], found["resource"]) == ("media", f"{tmp_path}/a")
+
+
+async def test_explain_says_where_it_found_a_url(api):
+    assert "s3://media/tmp/b/ in namespace media" in await output_of(api, "resource explain s3://media/tmp/b")
+
+
+@pytest.mark.parametrize("line", ["resource get", "resource hold --reason x", "resource forget --reason x --yes"])
+async def test_other_commands_only_name_the_namespace(api, tmp_path, line):
+    assert "-n media" in await output_of(api, f"{line} {tmp_path}/a", 4)
+    assert (await fields(api, f"resource get {tmp_path}/a -n media"))["holds"] == []
+
+
+async def test_hidden_namespace_and_plain_name_are_not_searched(api, tmp_path):
+    assert "media" not in await output_of(api, f"resource explain {tmp_path}/a --token-file stranger", 4)
+    assert "media" not in await output_of(api, "resource explain name", 4)
+    assert api.backend.access.status().refusals == ()
