@@ -33,7 +33,7 @@ once. It connects to the storage, the handlers' systems and the other members, a
 A flag overrides a variable, and a variable overrides the file. `heartbeat = "50ms"` under `[raft]` is also
 `GARBAGETRUCK_RAFT_HEARTBEAT=50ms`, and `--raft-heartbeat 50ms`.
 
-- Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`. In a variable or flag, write lists and tables as JSON.
+- Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`, `2w`. In a variable or flag, lists and tables are JSON.
 - A relative path in the tables below starts at the file's folder. Give the paths in a handler's table in full.
 - Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. No output or log shows it.
 - A running node takes changed handlers, grants and certificates. Any other change needs a restart, and the node logs
