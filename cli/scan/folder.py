@@ -1,11 +1,11 @@
 """A folder as a store. The walk follows no symbolic link and enters no other device, as the `file` handler does not."""
 
+import errno
 import functools
 import os
 import stat
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, digest_of, hosts_above, markers_above
 
 FOLDERS_CACHED_MAX = 10_000
+_LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 STAMPS_APART_S_MAX = 0.5
 """One change of a folder's content may stamp its two times a little apart."""
 
@@ -37,6 +38,8 @@ class Folder(Store):
         self._links: list[str] = []
         self._outer_links: list[str] = []
         """Those outside the prefix. The cluster is not asked about them, so each may be in use."""
+        self._unread = ""
+        """The first place that could not be read, and may have a link that keeps a scanned file in use."""
         self._real_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(os.path.realpath)
 
     @override
@@ -57,17 +60,27 @@ class Folder(Store):
                     ) from error
                 if self._is_scanned(folder) and not isinstance(error, FileNotFoundError):
                     yield Skipped(folder, error.strerror or "unreadable")
+                if not isinstance(error, PermissionError):  # most roots have a closed folder, such as lost+found
+                    self._note_unread(folder, error)
+
+    def _note_unread(self, name: str, error: OSError) -> None:
+        if error.errno not in _LEADS_NOWHERE:
+            self._unread = self._unread or f"{name!r} cannot be read ({error.strerror})"
 
     def _is_scanned(self, name: str) -> bool:
         return name.startswith(self.prefix) or self.prefix.startswith(name.removesuffix("/") + "/")
 
     def _pass_by(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> None:
         """Outside the prefix only links matter, which may lead into it."""
-        with suppress(OSError):
+        try:
             if entry.is_symlink():
                 self._outer_links.append(name)
             elif entry.is_dir() and entry.stat().st_dev == device:
                 folders.append(f"{name}/")
+        except PermissionError:
+            return  # as in `rows`
+        except OSError as error:
+            self._note_unread(name, error)
 
     def _examine(self, entry: os.DirEntry[str], name: str, device: int, folders: list[str]) -> Row | Skipped | None:
         if entry.name.startswith(RESERVED_PREFIX):
@@ -129,7 +142,7 @@ class Folder(Store):
             return f"the handler is no `file` handler or worker of {self.real}, so its targets may be other things"
         if base.startswith("file:") and not self._is_marked_as(base):
             return f"no node has left its marker in {self.real} or above it, so the nodes may see another disk there"
-        return ""
+        return self._unread and f"{self._unread}, so it may hide a link to a file that seems unexplained"
 
     def _is_hosted_at(self, base: str) -> bool:
         root = next(hosts_above(self.real)).parent
@@ -158,6 +171,10 @@ class Folder(Store):
 
     def _resolved(self, name: str) -> str | None:
         """None if it leads out of the folder."""
+        try:
+            os.stat(self._start + name)  # noqa: PTH116  # `islink` and `realpath` hide every error
+        except OSError as error:
+            self._note_unread(name, error)
         folder, _, last = (self._start + name).rpartition("/")
         real = f"{self._real_folder(folder or '/').rstrip('/')}/{last}"
         if os.path.islink(real):  # noqa: PTH114  # as above

@@ -8,6 +8,7 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import BinaryIO
 
@@ -20,6 +21,23 @@ PRIVATE = 0o600
 _ORDINARY = 0o666
 _NAME_CHARACTERS_MAX = 60
 """With a random part and the suffix, so many characters of UTF-8 still fit into the 255 bytes of a name."""
+
+
+def is_there(path: Path) -> bool:
+    """False only if the file system says that nothing is there. `exists` is also false after other errors."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def listed(folder: Path, pattern: str = "*") -> list[Path]:
+    """The entries whose names match; none if the folder is missing. `glob` also finds none after other errors."""
+    try:
+        return [each for each in folder.iterdir() if fnmatchcase(each.name, pattern)]
+    except FileNotFoundError:
+        return []
 
 
 def replace_file(path: Path, content: bytes | str, *, mode: int = _ORDINARY, shared_folder: bool = False) -> None:

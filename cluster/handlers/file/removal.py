@@ -457,7 +457,7 @@ class Removal:
     def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
         """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
         key, folders = self.call.idempotency_key, batch.folders
-        if not batch.has_trash() or not has_note(folders.root(), key):
+        if not batch.has_trash() or not has_note(folders.root(), key, self._owner):
             return False
         if not folders.fresh:
             return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back

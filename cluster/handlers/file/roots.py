@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from garbagetruck.base.files import replace_file
+from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
@@ -117,7 +117,7 @@ class Markers:
 
     def _stored(self, digest: str) -> str | None:
         """The id in the data folder; "" if that records only the marker, and None if it does not know the root."""
-        if self._folder is None or not (self._folder / digest).exists():
+        if self._folder is None or not is_there(self._folder / digest):
             return None
         found = _ID_FORM.fullmatch((self._folder / digest).read_text(encoding="ascii", errors="replace"))
         return found[0] if found else ""

@@ -82,15 +82,24 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Mode, owner and group of each folder above it, from the root down."""
 
 
-def has_note(root: int, key: str) -> bool:
+def has_note(root: int, key: str, owner: int | None) -> bool:
     """Whether the trash may know this key. It takes no lock: a note is only renamed in the order of these looks."""
     path = f"{TRASH}/{key[:2]}/{key}"
     try:
         return look(root, path.encode()) is not None or look(root, f"{path}.{RESTORED}".encode()) is not None
     except OSError as error:
-        if error.errno in (errno.ENOTDIR, errno.ELOOP, errno.EACCES):  # it is not ours, and never held the key
-            return False
+        if error.errno in (errno.ENOTDIR, errno.ELOOP) or (
+            error.errno == errno.EACCES and _is_foreign(root, key, owner)
+        ):
+            return False  # it is not ours, and never held the key
         raise
+
+
+def _is_foreign(root: int, key: str, owner: int | None) -> bool:
+    """Whether the trash or the key's shard is no folder of our user. Raises `OSError` if our own trash is closed."""
+    owner, device = os.geteuid() if owner is None else owner, device_of(os.fstat(root))
+    looks = (look(root, each.encode()) for each in (TRASH, f"{TRASH}/{key[:2]}"))
+    return any(each is None or _distrust(each, owner, device) for each in looks)
 
 
 class Trash:

@@ -522,6 +522,19 @@ def public_root():
 
 
 @needs_root
+@pytest.mark.parametrize("closed", ["", "/*"], ids=["trash", "shard"])
+async def test_i13_erasure_from_unreadable_trash_fails(public_root, closed):
+    with as_user(NODE):
+        write(public_root, "42")
+        async with file_handler(public_root, trash="7d") as leader:
+            await clean(leader, "42")
+            erasure = await call_for(leader, "42", fencing_token=101, erase=True)
+            for each in filter(Path.is_dir, public_root.glob(trash.TRASH + closed)):
+                each.chmod(0)
+            assert (await leader.clean(erasure)).verdict is Verdict.FAILED
+
+
+@needs_root
 async def test_restore_as_root_preserves_ownership(public_root):
     root = public_root
     target = write(root, "a/42")

@@ -7,6 +7,7 @@ import shutil
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -77,6 +78,25 @@ def test_unreadable_folder_is_skipped(site, monkeypatch):
 
     monkeypatch.setattr(folder.os, "scandir", denying)
     assert site.classes("") == {"unexplained": ["open/a"], "skipped": ["closed/: Permission denied"]}
+
+
+@pytest.mark.parametrize(
+    ("call", "path", "number", "flags"),
+    [("stat", "closed/link", errno.EACCES, ""), ("scandir", "closed/", errno.EIO, "--prefix open/")],
+)
+def test_i17_link_that_cannot_be_read_prevents_import(site, monkeypatch, call, path, number, flags):
+    site.plant("closed/a", "open/a", "open/b", "open/c")
+    (site.root / "closed/link").symlink_to("../open/a")
+    site.refer("open/b", "open/c", *([] if flags else [path]))
+
+    def failing(real, named, *more, **keys):
+        if "closed/" in str(named) and str(named).endswith((path, "closed/")):
+            raise OSError(number, os.strerror(number))
+        return real(named, *more, **keys)
+
+    for each in {call, "scandir", "lstat"}:
+        monkeypatch.setattr(os, each, partial(failing, getattr(os, each)))
+    assert "--allow unverified" in site.scan(f"{IMPORTING} {flags}", exits=5).stderr
 
 
 def test_reference_protects_symlink_targets(site):
