@@ -239,6 +239,11 @@ class HeldLease:
         return self.deadline.remaining_s if self.described.is_active else 0.0
 
     @property
+    def kind(self) -> str:
+        """As it was when the lease was acquired or read: "heartbeat", "timer" or "ticket"."""
+        return self.record.kind
+
+    @property
     def session_id(self) -> str:
         """The session that renews it; empty if it has none."""
         return self.record.session_id

@@ -14,6 +14,7 @@ import typer
 from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.hosts import HOST_FORM
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in, read_cleanups
@@ -849,8 +850,6 @@ def _print_report(invocation: Invocation, report: SettleReport) -> None:
 
 HOST_CALLS_MAX = 50
 HOSTS_SHOWN_MAX = 10
-HEARTBEAT_TTL_MS_MAX = 3_600_000
-"""A longer lease is a timer even after a renewal: a person has extended it."""
 HOST_COLUMNS = (Column("NAMESPACE"), Column("RESOURCE"), Column("STATE"), Column("TARGET"))
 
 
@@ -936,9 +935,6 @@ def _why_it_stays(invocation: Invocation, resource: Resource, host: str) -> tupl
         return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
     if _hosts_of(resource) != {host}:
         return "CLEANUP_CONFLICT", f"it stays, because it has a cleanup elsewhere, too; {forget} gives up all of them"
-    is_renewed = (resource.expected_end is not None and resource.expected_end.kind == "lease") or any(
-        each.session_id or (each.renewed_ms > each.created_ms and each.ttl_ms <= HEARTBEAT_TTL_MS_MAX)
-        for each in resource.leases  # a pause or a longer timer hides these from the expected end
-    )
+    is_renewed = any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
     remedy = f"repeat the command when that lease has ended, or run {forget}"
     return ("RESOURCE_IN_USE", f"it stays, because a program may still renew it; {remedy}") if is_renewed else None

@@ -3,13 +3,14 @@
 import asyncio
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.cleanups import about, read_cleanups
 from garbagetruck.cli.arguments.flags import (
@@ -53,6 +54,7 @@ COLUMNS = (
     Column("SESSION", wide=True),
     Column("LABELS", wide=True),
 )
+KIND = Column("KIND")
 
 
 def _unsplit(context: typer.Context, value: list[str] | None) -> list[str] | None:
@@ -129,7 +131,7 @@ def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         return shapes.lease(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = call(as_sign_of_life(invocation), work)
-    print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
+    print_one(invocation.output, fields, (*COLUMNS, *[Column("KEPT")] * fields["kept"], KIND), "id")
 
 
 async def _acquire(
@@ -276,15 +278,20 @@ def release(
     ids = lease_ids or []
 
     async def work(truck: Truck) -> list[GarbageTruckError | None]:
-        of_others = await _of_sessions(truck, ids) if on_behalf is None else set(ids if on_behalf else ())
+        of_others = set(ids if on_behalf else ())
+        if on_behalf is None:  # the command line is never the holder of a session
+            of_others = await _matching(truck, ids, lambda each: bool(each.session_id))
         if of_others and invocation.request_id:
             of_others = set(ids)  # one request id allows only one request, and waiting is safer
+        relied_on = of_others  # nobody relies on a ticket; a keep must be sent even if no read is answered
+        if on_behalf and not keep_resource and len(ids) <= READS_AT_ONCE_MAX:
+            relied_on = await _matching(truck, ids, lambda each: each.kind != LeaseKind.TICKET)
         errors: dict[str, GarbageTruckError | None] = {}
         for waits in (True, False):
             part = [each for each in ids if (each in of_others) is waits]
             answers = await truck.release(part, keep_resource=keep_resource, on_behalf=waits, reason=reason)
             errors.update(zip(part, answers, strict=True))
-        if not keep_resource and any(errors[each] is None for each in of_others):
+        if not keep_resource and any(errors[each] is None for each in relied_on):
             _note_waiting(invocation)
         return [errors[each] for each in ids]
 
@@ -300,15 +307,15 @@ def _note_waiting(invocation: Invocation) -> None:
     note(f"a session that lives on can notice this too late; to be certain, close it ({sessions} shows them)")
 
 
-async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
-    """The leases that belong to a session, or may: the command line is never the holder of those."""
+async def _matching(truck: Truck, ids: Sequence[str], matches: Callable[[Lease], bool]) -> set[str]:
+    """The leases that match, or that may, because they cannot be read."""
     found: set[str] = set()
     for part in batched(ids, READS_AT_ONCE_MAX):
         leases = await asyncio.gather(*map(truck.get_lease, part), return_exceptions=True)
         for lease_id, lease in zip(part, leases, strict=True):
             if not isinstance(lease, Lease | Refused):
                 raise lease
-            if isinstance(lease, Refused) or lease.session_id:  # the release reports what is wrong with an id
+            if isinstance(lease, Refused) or matches(lease):  # the release reports what is wrong with an id
                 found.add(lease_id)
     return found
 
@@ -320,7 +327,7 @@ def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar=
     async def work(truck: Truck) -> shapes.Fields:
         return shapes.lease(await truck.get_lease(lease_id))
 
-    print_one(invocation.output, call(invocation, work), COLUMNS, "id")
+    print_one(invocation.output, call(invocation, work), (*COLUMNS, KIND), "id")
 
 
 @command(
@@ -345,7 +352,7 @@ def list_(
         )
 
     invocation = as_sign_of_life(invocation)  # this list may be for `xargs lease renew`
-    print_listing(invocation, "leases", across_namespaces(invocation, listing), shapes.lease, COLUMNS, "id")
+    print_listing(invocation, "leases", across_namespaces(invocation, listing), shapes.lease, (*COLUMNS, KIND), "id")
 
 
 def _print_each(

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in
@@ -327,7 +328,6 @@ def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a m
 # -- The output of `explain` -------------------------------------------------------------------------------------------
 
 UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000))
-TICKET_HOLDER = "garbagetruck/ticket"
 TRASH_MAY_DIFFER = (
     "The cluster does not learn of a restore or a purge. To see what is there now: garbagetruck trash list --root ROOT"
 )
@@ -421,9 +421,11 @@ def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
 
 
 def _describe_renewal(lease: LeaseSummary, clock_ms: int) -> str:
-    if lease.holder == TICKET_HOLDER:
-        return f"ends in {_about(lease.remaining_ms)}, or when a take_over block completes"
+    if lease.kind == LeaseKind.TICKET:
+        return f"a ticket, ends in {_about(lease.remaining_ms)}, or when its receiver ends it"
     ends = f"ends in {_about(lease.remaining_ms)} unless it is renewed"
+    if lease.kind == LeaseKind.TIMER:
+        return f"a timer, {ends}"
     if not lease.renewed_ms:
         return ends
     what = f"session {lease.session_id} renewed" if lease.session_id else "renewed"

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.cleanups import cleanups_in
@@ -273,7 +274,7 @@ async def _look_up_trials(truck: Truck, holder: str, batch: list[ImportLine]) ->
 
 def _trial_ms(lease: LeaseSummary, holder: str) -> int:
     """The TTL of a lease that an import by this holder may have taken; else 0."""
-    return lease.ttl_ms if lease.holder == holder and not lease.session_id else 0
+    return lease.ttl_ms if lease.holder == holder and lease.kind == LeaseKind.TIMER else 0
 
 
 def _fingerprint(known: Resource) -> int:

@@ -81,7 +81,7 @@ def _keeps(record: client.ClusterStatus) -> Fields:
 SHAPES: Mapping[type, Shape] = {
     client.LeaseSummary: Shape(
         renamed={"session_id": "session"},
-        null_if_empty="session end_reason ended_ms created_ms renewed_ms",
+        null_if_empty="session end_reason ended_ms created_ms renewed_ms kind",
         only_if_set="similar_resource",
         left_out="kept contains_kept generation created_at ended_at",  # only `acquire` or `explain` knows them
     ),

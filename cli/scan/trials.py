@@ -1,21 +1,19 @@
 """Finds the things on trial that the references name: the cluster will delete them, although they are in use.
 
-The cluster does not record which leases an import took. So a resource is on trial if no running program holds it.
+A trial is a timer. So a resource is on trial unless heartbeats alone hold it: a reader does not end a trial.
 """
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cli.arguments.cleanups import cleanups_in
 from garbagetruck.cli.arguments.flags import Invocation, can_ask
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX
 from garbagetruck.cli.output.advice import command_text
-from garbagetruck.client import LeaseSummary, Truck
+from garbagetruck.client import LeaseState, Truck
 from garbagetruck.client.errors import NamespaceNotFound, PermissionDenied
-
-RENEWING_TTL_MS_MAX = 3_600_000
-"""A program renews a short lease. A person may extend a trial."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,13 +40,16 @@ async def find_trials(
 async def _trial_leases(truck: Truck, handler: str, is_used: Callable[[str], bool]) -> dict[str, str]:
     """A lease's id by resource. It is empty if the trial is over, and the resource waits for its cleanup."""
     found = {name: "" async for name in _used_resources(truck, handler, is_used)}
+    beating: set[str] = set()
     if found:
         async for lease in truck.list_leases(page_size=PAGE_ITEMS_MAX):
-            if _is_running(lease.record):
-                found.pop(lease.resource, None)
-            elif lease.resource in found:
+            if lease.resource not in found or lease.state is not LeaseState.ACTIVE:
+                continue
+            if lease.kind == LeaseKind.HEARTBEAT:
+                beating.add(lease.resource)
+            elif lease.kind != LeaseKind.TICKET or not found[lease.resource]:
                 found[lease.resource] = lease.id
-    return found
+    return {name: lease_id for name, lease_id in found.items() if lease_id or name not in beating}
 
 
 async def _used_resources(truck: Truck, handler: str, is_used: Callable[[str], bool]) -> AsyncIterator[str]:
@@ -64,10 +65,6 @@ async def _used_resources(truck: Truck, handler: str, is_used: Callable[[str], b
                 yield name
         if not (token := page.next_page_token):
             return
-
-
-def _is_running(lease: LeaseSummary) -> bool:
-    return bool(lease.session_id) or (lease.renewed_ms > lease.created_ms and lease.ttl_ms <= RENEWING_TTL_MS_MAX)
 
 
 def _ending(invocation: Invocation, resource: str, lease_id: str) -> str:

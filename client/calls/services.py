@@ -104,7 +104,7 @@ class Sessions(Service):
         )
 
     async def call_open(
-        self, holder: str, ttl: Duration, timeout: float | None, *, replaces: str = ""
+        self, holder: str, ttl: Duration, timeout: float | None, *, replaces: str = "", ticket: str = ""
     ) -> Reply[session_pb2.OpenSessionResponse]:
         """As `open`, but return the response with its send times. All calls that replace one session open one."""
         return await self._caller.mutate(
@@ -115,6 +115,7 @@ class Sessions(Service):
             holder=holder,
             ttl_ms=milliseconds(ttl, "ttl_ms"),
             resumes=bool(replaces),
+            ticket=ticket,
         )
 
     async def call_renew(self, session_id: str, timeout: float | None) -> Reply[session_pb2.RenewSessionResponse]:

@@ -47,6 +47,8 @@ class Heartbeat {
   #leases = new Map();
   /** The latest releases, by lease id: whether each kept its resource. */
   #released = new Map();
+  /** Of the latest block that had one. While it is open, no alarm or quota refuses a session. */
+  #ticket;
   #changesBegun = 0;
   #changesEnded = 0;
   #mayCountOthers = false;
@@ -88,6 +90,7 @@ class Heartbeat {
 
   async acquire(key, request, isBlock) {
     if (this.#isLost || this.#isClosing) throw sessionIsOver();
+    this.#ticket = request.ticket || this.#ticket;
     const record = await this.#change(() => this.#acquire(request, request.timeoutMs));
     if (record.endReason) return { record };
     this.#leases.set(key, { key, record, request, isBlock, releases: new Set() });
@@ -315,7 +318,7 @@ class Heartbeat {
       const isRestored = error.reason === "SESSION_NOT_FOUND" && follows(error.metadata, this.#incarnation);
       if (!isRestored && !this.#isResumable(error)) throw error;
       const request = { ...this.#record, requestId: `after-${this.#record.id}`, resumes: true }; // all tries open one
-      const { session } = (await this.#call("SessionService.OpenSession", request)).message;
+      const { session } = (await this.#call("SessionService.OpenSession", { ...request, ticket: this.#ticket })).message;
       this.#mayLackLeases = true;
       await this.#use(session);
       return this.#renewOnce();

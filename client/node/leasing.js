@@ -107,7 +107,7 @@ class Leasing {
   async #acquire(block, resource, fields) {
     const { ttlMs, ...terms } = block.terms;
     for (const isLast of [false, true]) {
-      const { opened, blocks } = this.#sessions.get(ttlMs) ?? this.#open(ttlMs);
+      const { opened, blocks } = this.#sessions.get(ttlMs) ?? this.#open(ttlMs, fields.ticket);
       let session;
       blocks.add(block);
       try {
@@ -122,13 +122,13 @@ class Leasing {
     }
   }
 
-  #open(ttlMs) {
+  #open(ttlMs, ticket) {
     const idle = [...this.#sessions].filter(([, { blocks }]) => !blocks.size);
     for (const [key, { opened }] of idle.slice(SESSIONS_MAX)) {
       this.#sessions.delete(key);
       opened.then((session) => session.close()).catch(() => {}); // otherwise it expires
     }
-    const open = (holder) => openSession(this.thread, { holder, ttlMs, resume: true, isBackground: true });
+    const open = (holder) => openSession(this.thread, { holder, ttlMs, ticket, resume: true, isBackground: true });
     const opened = this.thread.run("temporaryHolder").then(open);
     return this.#sessions.set(ttlMs, { opened, blocks: new Set() }).get(ttlMs);
   }

@@ -37,6 +37,8 @@ export interface LeaseRecord {
   remainingMs: number;
   sessionId: string;
   state: LeaseState;
+  /** Empty from a node before version 0.5, and for some leases that ended under one. */
+  kind: "heartbeat" | "timer" | "ticket" | "";
   /** Such as "expired", "released", "kept", "session_expired" or "session_closed". */
   endReason: string;
   labels: Labels;

@@ -167,6 +167,8 @@ class LeaseSummary:
     """A target contains something that was kept, so the resource will not be cleaned."""
     generation: int = 0
     """The generation of its resource; 0 from a cluster that does not report it."""
+    kind: str = ""
+    """Either "heartbeat", "timer" or "ticket". Empty for some leases that ended before version 0.5."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from garbagetruck.base.kinds import LeaseKind, of_older_lease
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.client import records
@@ -29,6 +30,7 @@ from garbagetruck.v1 import (
     cleanup_spec_pb2,
     cluster_pb2,
     event_pb2,
+    lease_pb2,
     resource_pb2,
 )
 
@@ -129,7 +131,15 @@ def _if_present(name: str) -> Callable[[Any], object]:
     return lambda message: getattr(message, name) if message.HasField(name) else None
 
 
+def _of_older_node(lease: lease_pb2.Lease) -> str:
+    """The kind of a lease that came without one. Of an ended lease, nobody knows whether it was renewed."""
+    is_promised, was_renewed = bool(lease.session_id), lease.renewed_ms > lease.created_ms
+    kind = of_older_lease(lease.holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
+    return "" if lease.end_reason and kind is LeaseKind.TIMER else kind.value
+
+
 _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
+    (records.LeaseSummary, "kind"): lambda lease: lease.kind or _of_older_node(lease),
     (overview.Namespace, "cleanups_paused"): attrgetter("pause.paused"),
     (overview.Namespace, "pause_is_global"): attrgetter("pause.all_namespaces"),
     (overview.Namespace, "pause_reason"): attrgetter("pause.reason"),

@@ -70,6 +70,8 @@ class Registration:
         self._leases = leases
         self._state = state
         self.holder = holder
+        self.ticket = ""
+        """Of the latest block that had one. While it is open, no alarm or quota refuses a session."""
         self.stream = Stream(caller, state)
         self.owed: list[Callable[[float], Awaitable[None]]] = []
         """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
@@ -102,7 +104,7 @@ class Registration:
 
     async def open(self) -> None:
         """Raises as `Sessions.open`."""
-        answer = await self._calls.call_open(self.holder, self._state.ttl, None)
+        answer = await self._calls.call_open(self.holder, self._state.ttl, None, ticket=self.ticket)
         self._recovery = self._recovery_into(answer.message.session.id)
         self._complete_in = (self.session_id, incarnation_of_answer(answer.message))
         self._state.note_renewal(answer.first_sent_ns, answer.message.session.remaining_ms)
@@ -177,7 +179,9 @@ class Registration:
             raise error
         if not self._was_restored(error):
             self._state.deadline.doubt(0, 0)  # a machine that was paused may not have seen it pass
-        opened = await self._calls.call_open(self.holder, self._state.ttl, self.call_s(), replaces=self.session_id)
+        opened = await self._calls.call_open(
+            self.holder, self._state.ttl, self.call_s(), replaces=self.session_id, ticket=self.ticket
+        )
         self._recovery = self._recovery_into(opened.message.session.id)
 
     async def _renew_replaced(self, session_id: str, error: SessionEnded | SessionNotFound, within_s: float) -> None:

@@ -41,7 +41,7 @@ REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledErro
 logger = logger_of("session")
 
 
-@hiding("abandon", "beat_now", "block", "crash", "is_beating", "is_idle", "is_keeping", "owe", "skip")
+@hiding("abandon", "beat_now", "block", "crash", "is_beating", "is_idle", "is_keeping", "note_ticket", "owe", "skip")
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
@@ -102,6 +102,10 @@ class Session(Openable):
         A lease that could not be acquired again is lost.
         """
         return await self._registration.registered_anew(after)
+
+    def note_ticket(self, ticket: str) -> None:
+        """Let this ticket admit the session, if it has to be opened while the cluster has no room."""
+        self._registration.ticket = ticket or self._registration.ticket
 
     # -- Leases --------------------------------------------------------------------------------------------------------
 

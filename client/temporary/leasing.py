@@ -151,7 +151,8 @@ class Leasing:
     async def acquire(self, asked: LeaseRequest, ttl_s: float, note: Callable[[Session, Block], None]) -> None:
         """Enter a block for this lease. `note` gets it before that, so that an interrupted caller can abandon it."""
         for is_last in (False, True):
-            session = await self._session(ttl_s)
+            session = await self._session(ttl_s, asked.ticket)
+            session.note_ticket(asked.ticket)
             note(session, block := session.block(asked))
             try:
                 await block.__aenter__()
@@ -163,16 +164,18 @@ class Leasing:
             else:
                 return
 
-    async def _session(self, ttl_s: float) -> Session:
+    async def _session(self, ttl_s: float, ticket: str) -> Session:
         while ttl_s not in self._sessions:  # another TTL's session may have closed it as idle
-            await self._once(ttl_s, partial(self._open_session, ttl_s))
+            await self._once(ttl_s, partial(self._open_session, ttl_s, ticket))
         return self._sessions[ttl_s]
 
-    async def _open_session(self, ttl_s: float) -> None:
+    async def _open_session(self, ttl_s: float, ticket: str) -> None:
         await self.close_idle(spared=IDLE_SESSIONS_MAX)
         usual = await self.caller.default_holder(None)
         holder = usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
-        self._sessions[ttl_s] = await Session(self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True)
+        session = Session(self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True)
+        session.note_ticket(ticket)
+        self._sessions[ttl_s] = await session
 
     async def close_idle(self, spared: int = 0) -> None:
         """Close the sessions without leases, except for the `spared` oldest."""

@@ -14,17 +14,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
 from garbagetruck.cluster.api import errors, tickets
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_count
-from garbagetruck.cluster.api.rights import Scope
+from garbagetruck.cluster.api.rights import Scope, is_reserved
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.ids import ID_LENGTH
 from garbagetruck.cluster.machine.leases import lease_not_found
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, CleanupSpec, Resource
 from garbagetruck.cluster.machine.operations import NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.queries import LeaseFilter
@@ -34,19 +35,22 @@ from garbagetruck.cluster.machine.validation import (
     PARAMETERS_MAX,
     RESOURCE_BYTES_MAX,
 )
-from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
+from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, session_pb2, temporary_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
 """Each new holder is compared with every proof, so large files get shorter slices."""
 CHANGES_MAX = 1_000
+NOT_RENEWED = Refused(
+    Reason.PERMISSION_DENIED, "no grant may renew a ticket; to keep its thing longer, use `resource hold --for`"
+)
 
 
 async def authorize(call: Call, request: Any) -> None:
     """Judge a request by its method's row.
 
     A refused renewal is a sign of life. So is a refused `keep_resource`, whose lease would otherwise end in a cleanup,
-    and so are the other calls by which a holder stays alive.
+    and so are the other calls by which a holder stays alive. A ticket has no holder that could be alive.
     """
     rights = call.rights
     try:
@@ -54,6 +58,8 @@ async def authorize(call: Call, request: Any) -> None:
         if rights.right.verbs == (LEASE,):
             rights.need_holder(getattr(request, "holder", ""))
     except CallError:
+        if is_reserved(getattr(request, "holder", "")):
+            raise
         if rights.protects(request):
             named = {f"{field}s": _ids(request, field) for field in ("lease_id", "session_id")}
             await recorded(call, sign_of_life(call, holder=getattr(request, "holder", ""), **named))
@@ -62,8 +68,40 @@ async def authorize(call: Call, request: Any) -> None:
             for sign in [call.node.signs.add(each) for each in signs]:
                 await recorded(call, sign)
         raise
-    if not call.is_comeback(request):
+    if not passes_limits(call, request):
         rights.need_rate()
+
+
+def passes_limits(call: Call, request: Any) -> bool:
+    """Whether no limit may refuse the request, as far as this node knows (I12).
+
+    Such a request only takes back what expired, or receives the thing of an open ticket.
+    """
+    machine, namespace = call.node.machine, getattr(request, "namespace", "") or DEFAULT_NAMESPACE
+
+    def is_admitted(ticket: str, resource: str | None = None) -> bool:
+        return bool(ticket) and machine.ticket_admits(namespace, tickets.lease_id_of(ticket), resource)
+
+    if isinstance(request, session_pb2.OpenSessionRequest):
+        return resumes(call, request) or is_admitted(request.ticket)
+    if isinstance(request, temporary_pb2.FindOwnerRequest):
+        return is_admitted(request.ticket)
+    if not isinstance(request, lease_pb2.AcquireRequest | lease_pb2.BatchAcquireRequest):
+        return False
+    return all(
+        (
+            each.generation
+            and machine.takes_back(namespace, each.resource, each.generation, each.holder, each.session_id)
+        )
+        or is_admitted(each.ticket, each.resource)
+        for each in (request.items if isinstance(request, lease_pb2.BatchAcquireRequest) else [request])
+    )
+
+
+def resumes(call: Call, request: session_pb2.OpenSessionRequest) -> bool:
+    """Whether the session replaces one that expired, as far as this node knows."""
+    may_resume = request.resumes or not request.HasField("resumes")
+    return may_resume and call.node.machine.awaits_session(request.namespace or DEFAULT_NAMESPACE, request.holder)
 
 
 def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:
@@ -126,7 +164,14 @@ def _ids(request: Any, field: str) -> tuple[str, ...]:
 def sign_of_life(call: Call, **named: Any) -> asyncio.Event:
     """A call that leaves a sign either renews or keeps."""
     grant, keep = call.rights.caller.grant.name, not call.rights.right.renews
+    if not keep and "lease_ids" in named:
+        named["lease_ids"] = tuple(each for each in named["lease_ids"] if not _is_ticket(call, each))
     return call.node.signs.add(NoteRefusal(0, call.namespace, grant, keep=keep, **named))
+
+
+def _is_ticket(call: Call, lease_id: str) -> bool:
+    lease = call.node.machine.lease(lease_id, 0)
+    return lease is not None and lease.kind is LeaseKind.TICKET
 
 
 async def recorded(call: Call, sign: asyncio.Event) -> None:
@@ -179,7 +224,7 @@ async def denied_renewals(call: Call, field: str, ids: tuple[str, ...]) -> dict[
         raise
     denied = _denied(call, "renew", positions)
     await note_denied(call, field, ids, denied)
-    return denied
+    return {at: NOT_RENEWED if _is_ticket(call, ids[at]) else refusal for at, refusal in denied.items()}
 
 
 def denied_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> dict[int, Refused]:

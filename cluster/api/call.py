@@ -40,7 +40,7 @@ from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
-from garbagetruck.v1 import error_pb2, header_pb2, lease_pb2, session_pb2
+from garbagetruck.v1 import error_pb2, header_pb2
 
 OutcomeT = TypeVar("OutcomeT", bound=Outcome)
 OperationT = TypeVar("OperationT", bound=WithCaller)
@@ -188,20 +188,6 @@ class Call:
             return operation
         return msgspec.structs.replace(
             operation, caller=Caller(caller.grant.name, expires_unix_ms=caller.certificate_expires_ms)
-        )
-
-    def is_comeback(self, request: object) -> bool:
-        """Whether the request only takes back what expired, as far as this node knows. No limit refuses that (I12)."""
-        machine, namespace = self.node.machine, getattr(request, "namespace", "") or DEFAULT_NAMESPACE
-        if isinstance(request, session_pb2.OpenSessionRequest):
-            may_resume = request.resumes or not request.HasField("resumes")
-            return may_resume and machine.awaits_session(namespace, request.holder)
-        if not isinstance(request, lease_pb2.AcquireRequest | lease_pb2.BatchAcquireRequest):
-            return False
-        return all(
-            each.generation
-            and machine.takes_back(namespace, each.resource, each.generation, each.holder, each.session_id)
-            for each in (request.items if isinstance(request, lease_pb2.BatchAcquireRequest) else [request])
         )
 
     def check(self, operation: ClientOperation) -> None:

@@ -17,8 +17,9 @@ from garbagetruck.cluster.api import access, errors, pages, places, tickets, tra
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
+from garbagetruck.cluster.api.rights import is_reserved
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, EndReason, Labels, Resource, Session
+from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Resource, Session
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     CloseSession,
@@ -78,7 +79,9 @@ async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> l
     call.check_items("items", len(request.items))
     await _catch_up(call, request.items)
     await call.require_namespace()
-    async with call.node.batches.taken(0 if call.is_comeback(request) else len(request.items), call.timeout_s / 2):
+    async with call.node.batches.taken(
+        0 if access.passes_limits(call, request) else len(request.items), call.timeout_s / 2
+    ):
         response = await _acquire_each(call, request.items)
     if response.ByteSize() > RESPONSE_BYTES_MAX:
         for result in response.results:
@@ -178,7 +181,7 @@ async def _renew_holder(call: Call, request: lease_pb2.BatchRenewRequest) -> lea
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
     require("holder", request.holder)
-    if request.holder == TICKET_HOLDER:
+    if is_reserved(request.holder):
         raise errors.invalid("holder", "has the tickets of all programs; renew single ones by their lease's id")
     listed = lease_pb2.ListLeasesRequest(namespace=request.namespace, holder=request.holder)
     after = pages.page_after(listed, request.page_token)
@@ -265,7 +268,7 @@ async def _release_holder(call: Call, request: lease_pb2.BatchReleaseRequest) ->
         raise errors.invalid(field, "is given together with holder; give one of the two")
     if request.keep_resource:
         raise errors.invalid("keep_resource", "goes with lease_ids only, not with holder")
-    if request.holder == TICKET_HOLDER:
+    if is_reserved(request.holder):
         raise errors.invalid("holder", "has the tickets of all programs; release single ones by their lease's id")
     foreign = not call.rights.owns(request.holder)
     if foreign:
@@ -424,7 +427,7 @@ def _checked_acquire(
         generation = tickets.generation_for(call, request)
     elif rights.checked:
         rights.need(LEASE, call.namespace, request.resource)
-    if rights.checked or request.holder == TICKET_HOLDER:
+    if rights.checked or is_reserved(request.holder):
         rights.need_holder(request.holder)
     labels: Labels = ()
     if request.labels:
@@ -457,9 +460,15 @@ def _checked_acquire(
         generation=generation,
         unkeep_all=request.unkeep_all and features.several_keepers,
         lost_generation=request.lost_generation if features.comebacks else 0,
+        ticket_id=_ticket_id(call, ticket) if (ticket := request.ticket) else "",
     )
     call.check(asked)
     return call.with_certificate(asked) if features.generations else _for_older_members(call, asked)
+
+
+def _ticket_id(call: Call, ticket: str) -> str:
+    """The machine judges whether the ticket admits the call."""
+    return tickets.lease_id_of(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
 
 
 def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
@@ -513,8 +522,9 @@ async def open_session(call: Call, request: session_pb2.OpenSessionRequest) -> s
     operation = OpenSession(
         call.entered_ms, call.namespace, request.request_id, call.node.draw_id(), request.holder, request.ttl_ms
     )
-    if call.node.machine.features.comebacks and (request.resumes or call.is_comeback(request)):
+    if call.node.machine.features.comebacks and (request.resumes or access.resumes(call, request)):
         operation = replace(operation, resumes=True)
+    operation = replace(operation, ticket_id=_ticket_id(call, request.ticket))
     outcome = await call.submit(call.with_certificate(operation), SessionOpened)
     return session_pb2.OpenSessionResponse(session=session_message(outcome.session))
 

@@ -17,6 +17,11 @@ from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER,
 EVERYTHING = Grant("", "admin", (ALL,), holders=(ALL,), cleanups=(ALL,))
 
 
+def is_reserved(holder: str) -> bool:
+    """Whether no caller may use this name. It says nothing about a lease."""
+    return holder == TICKET_HOLDER
+
+
 class Scope(Enum):
     """What a grant must cover."""
 
@@ -135,7 +140,7 @@ class Rights:
             self._lacks(verb, namespace, f'"{resource}"' if resource else "everything")
 
     def need_holder(self, holder: str) -> None:
-        if holder == TICKET_HOLDER:
+        if is_reserved(holder):
             raise errors.invalid("holder", f"{holder!r} is reserved for tickets; choose another name")
         if holder and not self.owns(holder):
             longer = self.grant.yields_to(self._namespace, holder)
@@ -144,7 +149,7 @@ class Rights:
 
     def owns(self, holder: str) -> bool:
         """Whether the caller may use this name in the request's namespace."""
-        return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder) and holder != TICKET_HOLDER
+        return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder) and not is_reserved(holder)
 
     def need_reason(self, reason: str, action: str) -> None:
         if self.checked and not reason.strip():

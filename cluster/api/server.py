@@ -361,7 +361,7 @@ class ApiServer:
             running, most = self._renewal_streams if renews else self._streams, limits.streams_max
         else:
             running, most = (self._renewals, RENEWALS_MAX) if right.renews else (self._calls, limits.calls_max)
-            if len(running) >= most and right is LEASES and call.is_comeback(peek()):
+            if len(running) >= most and right is LEASES and access.passes_limits(call, peek()):
                 running, most = self._renewals, RENEWALS_MAX
         if len(running) >= most:
             raise Overloaded(f"the node serves {most} calls already; ask another one, or later")

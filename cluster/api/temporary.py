@@ -252,7 +252,7 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     lease_id = tickets.lease_id_of(ticket)
     resource, generation = (PERMANENT + lease_id, 0) if owner is None else (owner.name, owner.generation)
     operation = replace(asked, lease_id=lease_id, resource=resource, generation=generation)
-    (outcome,) = await call.commit((operation,))
+    (outcome,) = await call.commit((replace(operation, is_ticket=call.node.machine.features.lease_kinds),))
     if not (isinstance(outcome, Refused) and outcome.reason is Reason.LEASE_ID_TAKEN):  # by an earlier attempt
         accepted(outcome, LeaseGranted)
     return temporary_pb2.HandOverResponse(ticket=ticket)

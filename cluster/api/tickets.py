@@ -1,6 +1,6 @@
 """The form of a ticket, and the lease behind it.
 
-A ticket is a timer of the reserved holder `TICKET_HOLDER`. The lease's id is a hash of the ticket's whole text, which
+A ticket is a lease of that kind, under a reserved holder. The lease's id is a hash of the ticket's whole text, which
 has a secret and the thing's place. So nobody can derive a ticket from a list of leases, or change the place in one.
 """
 
@@ -9,11 +9,12 @@ import hashlib
 
 import msgspec
 
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, Resource
+from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.v1 import lease_pb2, temporary_pb2
 
@@ -65,7 +66,7 @@ def lease_of(call: Call, text: str) -> LeaseView | None:
     """The ticket's lease, also if it has ended, as far as this node knows."""
     machine = call.node.machine
     lease = machine.lease(lease_id_of(text), machine.clock_ms)
-    return lease if lease and (lease.namespace, lease.holder) == (call.namespace, TICKET_HOLDER) else None
+    return lease if lease and (lease.namespace, lease.kind) == (call.namespace, LeaseKind.TICKET) else None
 
 
 def is_for(lease: LeaseView, resource: Resource) -> bool:

@@ -81,6 +81,8 @@ def lease_message(view: LeaseView, machine: Queries | None = None) -> lease_pb2.
     message.state = LEASE_STATES[view.state]
     message.created_ms = view.created_ms
     message.renewed_ms = view.renewed_ms
+    if view.kind:
+        message.kind = view.kind
     if view.session_id:
         message.session_id = view.session_id
     if view.end_reason:

@@ -6,21 +6,21 @@ holders to return, for an operator, or until its time limit. A brake's scope is 
 Invariants:
 - A brake counts holders, not leases, and only expiries. One crashed service with ten thousand leases does not engage
   it; a network cut does.
-- A holder counts once it is known to renew. Otherwise its leases are timers, and their expiry is no missed heartbeat.
+- A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
 - Once a holder has lost a lease, those with an `overdue` session count as missing, too. They would have lost theirs.
 - A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
 - An open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
 """
 
 from collections.abc import Container, Iterator
-from itertools import islice, repeat, takewhile
+from itertools import islice, takewhile
 from typing import TypeVar
 
 import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.roots import TEMPORARY_HOLDER
-from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine import kinds, sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     Breaker,
@@ -52,9 +52,7 @@ AWAITED_MAX = 1_000_000
 
 def is_timer(state: State, lease: Lease) -> bool:
     """Whether the lease's expiry is intended, and so is no missed heartbeat."""
-    if lease.session_id or not state.features.renewers:
-        return False
-    return state.is_ticket_holder(lease.holder) or lease.holder not in state.renewers.get(lease.namespace, ())
+    return kinds.is_unrenewed(state, lease)
 
 
 def renewers(state: State, namespace_name: str) -> Container[str] | None:
@@ -175,7 +173,7 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
 
 def _count_lost_with_leases(state: State, name: str) -> int:
     """The holders that have lost a lease and have another. With 100,000 this takes as long as a whole batch."""
-    count = state.leases_by_holder.present(zip(repeat(name), state.expired_holders.get(name, ())))
+    count = sum(map(state.renewed_leases[name].__contains__, state.expired_holders.get(name, ())))
     state.lost_with_leases[name] = (count, state.event_index)
     return count
 
@@ -234,6 +232,7 @@ def forget_namespace(state: State, name: str) -> None:
     for known in (state.expired_holders, state.brake_missing, state.renewers, state.renewers_with_leases):
         known.pop(name, None)
     state.lost_with_leases.pop(name, None)
+    state.renewed_leases.pop(name, None)
     state.fleet_missing = {key: None for key in state.fleet_missing if key[0] != name}
 
 
@@ -368,7 +367,7 @@ def _silent(state: State) -> int:
         session = sessions[session_id]
         key = (session.namespace, session.holder)
         namespace = state.namespaces[session.namespace]
-        if not namespace.brake.enabled or namespace.brake_engaged or key not in state.leases_by_holder:
+        if not _is_counted(namespace) or session.holder not in state.renewed_leases[session.namespace]:
             continue
         if session.holder in state.expired_holders.get(session.namespace, ()) or key in state.fleet_missing:
             continue

@@ -32,6 +32,15 @@ class Returning(Record, frozen=True):
     holder: str
 
 
+class Admission(Record, frozen=True):
+    """What an open ticket has let past the limits. These may have ended since. Feature level 10."""
+
+    id: str
+    """Of the ticket's lease."""
+    lease_id: str = ""
+    session_ids: tuple[str, ...] = ()
+
+
 class AbsenceTable(Table[str, Absence]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Absence, lambda each: each.id)

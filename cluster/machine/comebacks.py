@@ -6,10 +6,16 @@
 - A holder may have as many new sessions that have taken nothing back yet as it has absences from sessions.
 - A restore leaves no record of the leases and sessions that it has lost. While its quarantine lasts, every session may
   be replaced, and a holder that names a lost lease may have one on a resource that the restored cluster would clean.
+
+The receiver of an open ticket passes the limits, too: its thing would otherwise go when the ticket expires. Each ticket
+admits one lease at a time. While that place is free, it also admits the session for such a lease.
 """
 
+from msgspec.structs import replace
+
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.comeback_tables import Absence, Returning
+from garbagetruck.cluster.machine import kinds
+from garbagetruck.cluster.machine.comeback_tables import Absence, Admission, Returning
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, ResourceKey, Session
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
@@ -17,6 +23,8 @@ from garbagetruck.cluster.machine.state import State
 
 ABSENT_MS_MAX = 7 * DAY_MS
 """Others may use a resource for years. So each new absence drops the oldest, once that outlasts the grace by this."""
+SESSIONS_PER_TICKET_MAX = 16
+"""At a time. A receiver that fails keeps its session, and the ticket may go to another."""
 NO_ROOM = Refused(
     Reason.OVERLOADED, "the cluster has room only for holders that come back; try again later", retry_after_ms=1_000
 )
@@ -96,3 +104,40 @@ def note_session(state: State, session: Session) -> None:
 def note_return(state: State, lease: Lease, expired_id: str) -> None:
     state.absences.discard(expired_id)
     state.returning.discard(lease.session_id)
+
+
+# -- Tickets -----------------------------------------------------------------------------------------------------------
+
+
+def passes_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
+    return is_comeback(state, operation) or is_admitted(state, operation)
+
+
+def is_admitted(state: State, operation: AcquireLease | OpenSession) -> bool:
+    resource = operation.resource if isinstance(operation, AcquireLease) else None
+    return admits(state, operation.namespace, operation.ticket_id, resource)
+
+
+def admits(state: State, namespace: str, ticket_id: str, resource: str | None) -> bool:
+    """Whether the ticket admits a lease on this resource now. None asks for a session instead."""
+    ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
+    if ticket is None or ticket.namespace != namespace or kinds.of(state, ticket) is not kinds.TICKET:
+        return False
+    known = _admission(state, ticket_id)
+    fits = len(known.session_ids) < SESSIONS_PER_TICKET_MAX if resource is None else ticket.resource == resource
+    return fits and not known.lease_id
+
+
+def note_admitted(state: State, ticket_id: str, made: Lease | Session) -> None:
+    known = _admission(state, ticket_id)
+    if isinstance(made, Lease):
+        state.admissions.put(ticket_id, replace(known, lease_id=made.id))
+    else:
+        state.admissions.put(ticket_id, replace(known, session_ids=(*known.session_ids, made.id)))
+
+
+def _admission(state: State, ticket_id: str) -> Admission:
+    """The ticket's record, without what has ended."""
+    known = state.admissions.get(ticket_id) or Admission(ticket_id)
+    lease_id = known.lease_id if known.lease_id in state.leases else ""
+    return Admission(ticket_id, lease_id, tuple(each for each in known.session_ids if each in state.sessions))

@@ -8,14 +8,12 @@ answer.
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
-from garbagetruck.cluster.machine import obstacles, resources
+from garbagetruck.cluster.machine import kinds, obstacles, resources
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
-from garbagetruck.cluster.machine.model import LIVE, Lease, Resource
+from garbagetruck.cluster.machine.model import LIVE, Resource
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.state import State
 
-HEARTBEAT_TTL_MS_MAX = 3_600_000
-"""A longer lease is a timer even after a renewal: a person has extended it."""
 _OF_HANDLER = frozenset({"breaker", "unknown_handler", "handler_disabled", "no_worker"})
 """Kinds that count only once nothing else is in the way: the handler may well work again by then."""
 _IGNORED = frozenset({"lease", "released", "straggler", "sweep"})
@@ -50,9 +48,9 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
     leases = (state.leases.rows[each] for each in resource.leases)
     ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
-    if state.is_ticket_holder(last.holder):
+    if (of_lease := kinds.of(state, last)) is kinds.TICKET:
         kind, event = "ticket", "its ticket ends"
-    elif _is_renewed(resource, last):
+    elif of_lease is kinds.HEARTBEAT:
         kind, event = "lease", f"{last.holder} stops renewing its lease"
     else:
         kind, event = "timer", f"the timer of {last.holder} ends"
@@ -64,10 +62,3 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
 def _then_grace(state: State, resource: Resource, event: str) -> str:
     grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
     return f"{event}, then {format_duration(grace_ms)} of grace" if grace_ms else event
-
-
-def _is_renewed(resource: Resource, lease: Lease) -> bool:
-    if lease.session_id or lease.token == resource.renewed_token:
-        return True
-    was_renewed = lease.deadline_ms > lease.created_ms + lease.ttl_ms
-    return was_renewed and lease.ttl_ms <= HEARTBEAT_TTL_MS_MAX

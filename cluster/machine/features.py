@@ -41,7 +41,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
-        10: "streams that keep a session alive",
+        10: "streams that keep a session alive, and the kinds of leases",
     }
 )
 """What a level added, for people."""
@@ -192,7 +192,7 @@ class Features:
     stores = Since(9)
     """The state records the stores of each handler that was used: see `stores`."""
     tickets = Since(9)
-    """The leases of `TICKET_HOLDER` are always timers, and are not bounded as those of one holder."""
+    """A lease may be a ticket. No brake counts those, and they are not bounded as the leases of one holder."""
     holders_by_host = Since(9)
     """Towards a brake's `holders_min`, the holders of one host's temporary things count as one."""
     causes = Since(9)
@@ -206,6 +206,10 @@ class Features:
 
     session_streams = Since(10)
     """A node renews a session whose heartbeats are overdue while its stream is open: see `overdue`."""
+    lease_kinds = Since(10)
+    """A lease records its kind: see `kinds`. A ticket that is released on somebody's behalf ends at once."""
+    ticket_admissions = Since(10)
+    """An open ticket admits one lease at a time past alarms, quotas and rates: see `comebacks`."""
 
 
 @lru_cache(maxsize=16)

@@ -72,10 +72,6 @@ class Multimap(Generic[K, V]):
             return 0
         return len(old) if isinstance(old, dict) else 1
 
-    def present(self, keys: Iterable[K]) -> int:
-        """How many of these keys have a value. Far quicker than asking for each."""
-        return sum(map(self._rows.__contains__, keys))
-
     def values(self, key: K) -> Iterator[V]:
         old = self._rows.get(key)
         return iter(() if old is None else old if isinstance(old, dict) else (old,))

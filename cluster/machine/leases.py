@@ -16,12 +16,14 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.kinds import HEARTBEAT_TTL_MS_MAX
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import (
     brakes,
     comebacks,
     endings,
     keeps,
+    kinds,
     lockouts,
     overdue,
     resources,
@@ -30,6 +32,7 @@ from garbagetruck.cluster.machine import (
     transitions,
 )
 from garbagetruck.cluster.machine.indexes import TimerKind
+from garbagetruck.cluster.machine.kinds import HEARTBEAT, TICKET
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
     Cause,
@@ -40,6 +43,7 @@ from garbagetruck.cluster.machine.model import (
     Lease,
     LeaseEnds,
     LeaseState,
+    Renewal,
     Resource,
     Session,
     Why,
@@ -82,6 +86,7 @@ RELEASES = (EndReason.RELEASED, EndReason.KEPT)
 # Python 3.11 takes as long to look up an enum's member as to call a function.
 _ACTIVE = LeaseState.ACTIVE
 _ACQUIRED, _EXPIRED, _RELEASED = EventType.LEASE_ACQUIRED, EventType.LEASE_EXPIRED, EventType.LEASE_RELEASED
+_NO_KIND = (None, Renewal.UNRECORDED)
 _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 """Lets neighbouring leases share equal integers, which take 32 bytes each."""
 
@@ -93,8 +98,9 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if was_lost:
         _forget_earlier_lives(state, operation)
     is_back = comebacks.is_comeback(state, operation)
-    no_room = None if is_back else _no_room(state, operation)
-    if refusal := no_room or resources.may_acquire(state, operation, is_back=is_back):
+    is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted(state, operation)
+    no_room = None if is_back or is_admitted else _no_room(state, operation)
+    if refusal := no_room or resources.may_acquire(state, operation, is_back=is_back or is_admitted):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
     caller = operation.caller
@@ -104,6 +110,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         lockouts.note_accepted(state, operation.lease_id, caller)
     namespace = state.namespaces.rows[operation.namespace].name  # leases share one string
     holder = session.holder if session is not None else state.holders.shared(namespace, operation.holder)
+    kind, renewal = kinds.asked_for(state, operation) if state.features.lease_kinds else _NO_KIND
     lease = Lease(
         id=operation.lease_id,
         namespace=namespace,
@@ -115,6 +122,8 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         session_id=session.id if session is not None else "",
         created_ms=state.clock_ms,
         labels=operation.labels,
+        kind=kind,
+        renewal=renewal,
     )
     resource = resources.attach(state, operation, lease)
     state.add_lease(lease)
@@ -128,9 +137,11 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         if expired_id in state.leases:
             end_with_session(state, state.leases[expired_id])
         comebacks.note_return(state, lease, expired_id)
+    elif is_admitted:
+        comebacks.note_admitted(state, operation.ticket_id, lease)
     if operation.renewed:
         state.note_renewer(lease.namespace, lease.holder)
-        if state.features.causes:
+        if state.features.causes and not kind:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
     brakes.note_return(state, namespace, holder)
     return _granted(state, view_lease(state, lease, state.clock_ms), resource)
@@ -171,7 +182,7 @@ def _no_room(state: State, operation: AcquireLease) -> Refused | None:
     if state.lease_tokens.counts.get(operation.namespace, 0) >= namespace.limits.leases_max:
         return over_quota(f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE)
     held = state.leases_by_holder.count((operation.namespace, holder))
-    if held >= namespace.limits.leases_per_holder_max and not state.is_ticket_holder(holder):
+    if held >= namespace.limits.leases_per_holder_max and kinds.asked_for(state, operation)[0] is not TICKET:
         return over_quota(
             f"holder {holder!r}", "leases_per_holder_max", namespace.limits.leases_per_holder_max, RELEASE_OR_RAISE
         )
@@ -206,7 +217,7 @@ def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_m
     view = find_lease(state, lease_id, state.clock_ms)
     if view is None:  # its end is no longer remembered
         asked = (operation.namespace, operation.resource, operation.holder, 0, operation.ttl_ms, operation.session_id)
-        view = view_ended_lease(EndedLease(lease_id, *asked, first_ms, EndReason.RELEASED, operation.labels))
+        view = view_ended_lease(state, EndedLease(lease_id, *asked, first_ms, EndReason.RELEASED, operation.labels))
     is_active = view.state is _ACTIVE
     return _granted(state, view, state.resources[operation.namespace, operation.resource] if is_active else None)
 
@@ -219,6 +230,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     leases, namespace, clock_ms = state.leases.rows, operation.namespace, state.clock_ms
     braked, renewers = brakes.listens(state, namespace), brakes.renewers(state, namespace)
     caller, marks = operation.caller, state.lockouts.rows
+    has_kinds = state.features.lease_kinds
     expires_ms = 0 if caller is None else caller.expires_unix_ms
     latest_ttl_ms, deadline_ms, holder = 0, 0, ""
     for position, lease_id in enumerate(operation.lease_ids):
@@ -239,6 +251,8 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
                 continue
             state.timers.schedule(deadline_ms + 1, TimerKind.LEASE, lease_id, namespace)  # the old one is too late
         remaining.append(ttl_ms)
+        if (lease.kind is not HEARTBEAT or ttl_ms > HEARTBEAT_TTL_MS_MAX) and has_kinds:
+            lease = kinds.note_renewal(state, lease, ttl_ms)
         prolonged[lease_id] = replace(lease, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
         mark = marks.get(lease_id)  # a refusal's mark has no certificate
         if expires_ms if mark is None else not expires_ms or mark.expires_unix_ms != expires_ms:
@@ -324,11 +338,12 @@ def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
 def _release(
     state: State, lease: Lease, operation: ReleaseLeases | ReleaseHolder, reason: EndReason, *, keep: bool = False
 ) -> None:
-    """A holder may rely until the deadline on a lease that somebody else releases."""
+    """A holder may rely until the deadline on a lease that somebody else releases. Nobody relies on a ticket."""
     relied_until_ms, detail, why = 0, NOTHING, endings.RELEASED
     is_unanswered = isinstance(operation, ReleaseLeases) and operation.unanswered
     if operation.on_behalf:
-        relied_until_ms = lease_deadline_ms(state, lease) or 0
+        is_ticket = state.features.lease_kinds and kinds.of(state, lease) is TICKET
+        relied_until_ms = state.clock_ms if is_ticket else lease_deadline_ms(state, lease) or 0
         detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
         why = why if is_unanswered else Why(Cause.REVOKED, operation.actor, operation.reason)
     end(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
@@ -456,9 +471,10 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     if find_session(state, operation.session_id, state.clock_ms) is not None:
         return Refused(Reason.SESSION_ID_TAKEN, "the drawn session id exists already; try again", "session_id", 0)
     is_back = comebacks.is_comeback(state, operation)
-    if operation.only_comeback and not is_back:
+    is_admitted = not is_back and comebacks.is_admitted(state, operation)
+    if operation.only_comeback and not (is_back or is_admitted):
         return comebacks.NO_ROOM
-    if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max and not is_back:
+    if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max and not (is_back or is_admitted):
         return over_quota(
             f"namespace {operation.namespace!r}", "sessions_max", limits.sessions_max, f"close sessions, {RAISE_IT}"
         )
@@ -474,6 +490,8 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     state.add_session(session)
     if is_back:
         comebacks.note_session(state, session)
+    elif is_admitted:
+        comebacks.note_admitted(state, operation.ticket_id, session)
     lockouts.note_accepted(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.renewers(state, session.namespace) is not None:
@@ -586,7 +604,7 @@ def is_over(state: State, lease: Lease) -> bool:
 def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
     deadline_ms = lease_deadline_ms(state, lease)
     if deadline_ms is None:
-        return view_ended_lease(end_of(state, lease))
+        return view_ended_lease(state, end_of(state, lease))
     return LeaseView(
         id=lease.id,
         namespace=lease.namespace,
@@ -602,6 +620,7 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
         labels=lease.labels,
         created_ms=lease.created_ms,
         renewed_ms=deadline_ms - lease.ttl_ms,
+        kind=lease.kind or kinds.of(state, lease),
     )
 
 
@@ -619,6 +638,7 @@ def ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: int) ->
         reason=reason,
         labels=lease.labels,
         created_ms=lease.created_ms if state.features.lease_history else 0,
+        kind=lease.kind or (kinds.of(state, lease) if state.features.lease_kinds else None),
     )
 
 
@@ -629,7 +649,7 @@ def end_of(state: State, lease: Lease) -> EndedLease:
     return ended_lease(state, lease, reason, session.ended_ms)
 
 
-def view_ended_lease(ended: EndedLease) -> LeaseView:
+def view_ended_lease(state: State, ended: EndedLease) -> LeaseView:
     return LeaseView(
         id=ended.id,
         namespace=ended.namespace,
@@ -644,6 +664,7 @@ def view_ended_lease(ended: EndedLease) -> LeaseView:
         ended_ms=ended.ended_ms,
         labels=ended.labels,
         created_ms=ended.created_ms,
+        kind=kinds.of_ended(state, ended),
     )
 
 
@@ -652,7 +673,7 @@ def find_lease(state: State, lease_id: str, clock_ms: int) -> LeaseView | None:
     if lease is not None:
         return view_lease(state, lease, clock_ms)
     ended = state.ended_leases.get(lease_id)
-    return view_ended_lease(ended) if ended is not None else None
+    return view_ended_lease(state, ended) if ended is not None else None
 
 
 def view_session(state: State, session: Session, clock_ms: int) -> SessionView:
@@ -696,7 +717,7 @@ def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
     view = find_lease(state, lease_id, state.clock_ms)
     if view is None and (gone := state.absences.get(lease_id)) is not None:
         whose = (gone.id, gone.namespace, gone.resource, gone.holder)
-        view = view_ended_lease(EndedLease(*whose, 0, 0, gone.session_id, gone.ended_ms, gone.reason, ()))
+        view = view_ended_lease(state, EndedLease(*whose, 0, 0, gone.session_id, gone.ended_ms, gone.reason, ()))
     if view is None or view.namespace != namespace:
         return lease_not_found(lease_id, namespace)
     ago = format_remaining(state.clock_ms - view.ended_ms)

@@ -119,6 +119,10 @@ class Machine(Queries):
         is_back = bool(comebacks.expired_lease(state, key, generation, holder))
         return is_back or comebacks.is_too_late(state, key, generation)
 
+    def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None) -> bool:
+        """Whether a ticket lets a lease on this resource past the limits now. None asks for a session instead."""
+        return comebacks.admits(self._state, namespace, ticket_id, resource)
+
     def awaits_session(self, namespace: str, holder: str) -> bool:
         return comebacks.awaits_session(self._state, namespace, holder)
 

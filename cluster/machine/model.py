@@ -13,6 +13,9 @@ import msgspec
 from msgspec.structs import astuple
 from typing_extensions import override
 
+from garbagetruck.base.kinds import TICKET_HOLDER as TICKET_HOLDER  # noqa: PLC0414 - it is part of the format
+from garbagetruck.base.kinds import LeaseKind
+
 ResourceKey = tuple[str, str]
 """(namespace, resource name)."""
 
@@ -199,8 +202,6 @@ class CleanupSpec(Record, frozen=True):
         return host if self.target.startswith(worker_prefix(self.handler, host)) else ""
 
 
-TICKET_HOLDER = "garbagetruck/ticket"
-"""FORMAT. It has the tickets of all programs, and no client may use its name."""
 WORKER_SCHEME = "worker"
 
 
@@ -223,7 +224,22 @@ class Steps(Record, frozen=True):
         return self.cleanups[self.done + 1 :]
 
 
+class Renewal(IntEnum):
+    """What is known of a lease's renewals. Feature level 10."""
+
+    UNRECORDED = 0
+    NONE = 1
+    SEEN = 2
+    PROMISED = 3
+    """It has a session, or its holder said that it would renew it."""
+
+
+UNRENEWED = Renewal.NONE
+
+
 class Lease(Record, frozen=True):
+    FIELDS_ALWAYS: ClassVar[int] = 10
+
     id: str
     namespace: str
     resource: str
@@ -236,6 +252,13 @@ class Lease(Record, frozen=True):
     """Empty for a lease without a session."""
     created_ms: int
     labels: Labels
+    kind: LeaseKind | None = None
+    """It is set together with `renewal`, from feature level 10 on. Read both through `kinds`."""
+    renewal: Renewal = Renewal.UNRECORDED
+
+    @override
+    def written(self) -> Sequence[object]:
+        return astuple(self) if self.kind else astuple(self)[: self.FIELDS_ALWAYS]
 
 
 class EndedLease(Record, frozen=True):
@@ -256,6 +279,8 @@ class EndedLease(Record, frozen=True):
     labels: Labels
     created_ms: int = 0
     """0 in records of feature level 4 and older."""
+    kind: LeaseKind | None = None
+    """Feature level 10."""
 
 
 class Session(Record, frozen=True):
@@ -440,7 +465,7 @@ class Resource(Record, frozen=True):
     seen_bytes: int | None = None
     """The size of the current cleanup's target before those attempts, if a claim has shown it."""
     renewed_token: int = 0
-    """The latest lease without a session that its holder said it would renew."""
+    """The latest lease without a session that its holder said it would renew. Feature level 9 only."""
     hold_ends: tuple[tuple[str, int], ...] = ()
     """(id, the first stamp at which it is over) for each hold that ends by itself."""
     held_until_ms: int = 0

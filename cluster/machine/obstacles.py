@@ -11,6 +11,7 @@ A claim is refused for the first of these:
 changes the state. Callers pass in `sweep.blocks_all`, because the sweep depends on this module.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -19,7 +20,7 @@ from typing import assert_never
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import brakes, keeps, resources, sentences
+from garbagetruck.cluster.machine import brakes, keeps, kinds, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -281,11 +282,7 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
         yield Obstacle("released", why, resource.ends.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
-            ends = [lease_deadline_ms(state, state.leases[lease_id]) for lease_id in resource.leases]
-            last_ms = max((each for each in ends if each is not None), default=0)
-            yield Obstacle(
-                "lease", f"it is protected by {counted(len(resource.leases), 'lease')}, until renewals stop", last_ms
-            )
+            yield _leased(state, [state.leases[each] for each in resource.leases])
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
             why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
@@ -308,6 +305,16 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
             yield Obstacle("sweep", "leases that are over are still being swept")
         case _:
             pass
+
+
+def _leased(state: State, leases: list[Lease]) -> Obstacle:
+    counts, parts = Counter(kinds.of(state, each) for each in leases), []
+    if beating := counts.pop(kinds.HEARTBEAT, 0):
+        parts.append(f"{counted(beating, 'lease')}, until renewals stop")
+    for kind, count in sorted(counts.items()):
+        parts.append(f"{counted(count, kind)}, until {'it ends' if count == 1 else 'they end'}")
+    last_ms = max(lease_deadline_ms(state, each) or 0 for each in leases)
+    return Obstacle("lease", f"it is protected by {'; and by '.join(parts)}", last_ms)
 
 
 def _waiting(state: State, resource: Resource) -> Obstacle:

@@ -160,7 +160,7 @@ class AcquireLease(Entry, frozen=True):
     """Wanted grace after the last lease; the namespace's minimum holds in any case."""
     labels: Labels = ()
     renewed: bool = False
-    """The holder will renew it. Otherwise the lease is a timer until its holder first renews."""
+    """The holder will renew it. Otherwise the lease begins as a timer."""
     existing: bool = False
     """Refuse if the resource does not exist, instead of creating it."""
     later: tuple[CleanupSpec, ...] = ()
@@ -176,6 +176,9 @@ class AcquireLease(Entry, frozen=True):
     """The holder had a lease in this generation, and a restore has lost it."""
     only_comeback: bool = False
     """Set by a leader that has no room for new leases: refuse it unless it is a comeback."""
+    is_ticket: bool = False
+    ticket_id: str = ""
+    """The lease of the ticket by which the holder has the resource."""
 
 
 class RenewLeases(Entry, frozen=True):
@@ -229,6 +232,8 @@ class OpenSession(Entry, frozen=True):
     """It replaces a session that expired."""
     only_comeback: bool = False
     """As in `AcquireLease`."""
+    ticket_id: str = ""
+    """The lease of a ticket whose resource the holder is about to lease."""
 
 
 class RenewSessions(Entry, frozen=True):

@@ -5,6 +5,7 @@ Outcomes travel from the leader to the node that asked, so they are wire message
 
 from enum import StrEnum
 
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cluster.machine.model import LeaseState, MemberRecord, NamespaceLimits, ResourceState, Wire
 
 NO_RETRY = -1
@@ -97,6 +98,8 @@ class LeaseView(Wire, frozen=True):
     """0: an ended lease that is remembered without it."""
     renewed_ms: int = 0
     """When its present TTL began: at its last renewal, or its session's. 0 when ended."""
+    kind: LeaseKind | None = None
+    """None in the answer of an older leader, and for some leases that ended under an older level."""
 
 
 class SessionView(Wire, frozen=True):

@@ -628,7 +628,7 @@ class Queries:
         return Story(
             record,
             tuple(view_lease(state, state.leases[lease_id], clock_ms) for lease_id in held),
-            tuple(view_ended_lease(each) for each in ended if each.token >= since),
+            tuple(view_ended_lease(state, each) for each in ended if each.token >= since),
             tuple(obstacles.of(state, record, sweep_behind=sweep.blocks_all(state)))
             if isinstance(record, Resource)
             else (),

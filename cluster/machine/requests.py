@@ -77,7 +77,7 @@ def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outc
             payload = payload_hash(forms.shortened(operation))
     first = recall(state, key, payload, kind)
     is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
-    if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.is_comeback(state, operation):
+    if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.passes_limits(state, operation):
         first = None
     if first is not None:
         return first if isinstance(first, Refused) else _first_answer(state, operation, first)
@@ -106,10 +106,12 @@ def payload_hash(operation: Repeatable) -> int:
     if isinstance(operation, AcquireLease):
         renewed = operation.renewed and (operation.existing or bool(operation.later))
         operation = replace(operation, entered_ms=0, lease_id="", renewed=renewed, caller=None)
-        if operation.only_comeback or operation.lost_generation:
-            operation = replace(operation, only_comeback=False, lost_generation=0)
+        if operation.only_comeback or operation.lost_generation or operation.ticket_id:
+            operation = replace(operation, only_comeback=False, lost_generation=0, ticket_id="")
     elif isinstance(operation, OpenSession):
-        operation = replace(operation, entered_ms=0, session_id="", caller=None, resumes=False, only_comeback=False)
+        operation = replace(
+            operation, entered_ms=0, session_id="", caller=None, resumes=False, only_comeback=False, ticket_id=""
+        )
     elif isinstance(operation, PlaceHold | RemoveHold):
         operation = replace(operation, entered_ms=0, caller=None)
     else:

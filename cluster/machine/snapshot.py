@@ -10,7 +10,7 @@ snapshots contain it. This module does no I/O.
 
 import struct
 import types
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from itertools import accumulate, islice
@@ -27,6 +27,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
+    UNRENEWED,
     Bounds,
     Embargo,
     EndedLease,
@@ -554,9 +555,12 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
             by_session.setdefault(lease.session_id, []).append(lease.id)
         else:
             by_deadline.setdefault((lease.namespace, lease.deadline_ms), []).append(lease.id)
+    unrenewed = Counter([(each.namespace, each.holder) for each in leases if each.renewal is UNRENEWED])
     for key, ids in by_holder.items():
         if state.leases_by_holder.extend(key, ids):
-            state.count_holder(*key, 1)
+            state.holders.add(*key)
+        if renewed := len(ids) - unrenewed.get(key, 0):
+            state.count_renewed(*key, renewed)
     for namespace, tokens in by_namespace.items():
         state.lease_tokens.extend(namespace, tokens)
     for session_id, ids in by_session.items():

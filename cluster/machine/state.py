@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, ReturningTable
+from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, Admission, ReturningTable
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.indexes import (
     Multimap,
@@ -35,9 +35,9 @@ from garbagetruck.cluster.machine.model import (
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
-    TICKET_HOLDER,
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
+    UNRENEWED,
     AnswerKind,
     Bounds,
     Breaker,
@@ -242,7 +242,7 @@ class OverdueTable(Table[str, Overdue]):
 
 
 IDLE_RENEWERS_MAX = 10_000
-"""Holders without a lease that a namespace remembers as renewing, plus one for each with a lease. At the limit, the
+"""Holders without a renewed lease that a namespace remembers as renewing, plus one for each other. At the limit, the
 older ones are forgotten until they renew again."""
 
 
@@ -338,6 +338,7 @@ class State:
         self.returning = ReturningTable(digest, 91)
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
         self.overdue = OverdueTable(digest, 93)
+        self.admissions = Table(digest, 94, Admission, _id)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -360,8 +361,10 @@ class State:
         self.leases_by_session: Multimap[str, str] = Multimap()
         self.holders: SortedSets[str, str] = SortedSets()
         """Namespace -> the holders that have leases."""
+        self.renewed_leases: dict[str, dict[str, int]] = defaultdict(dict)
+        """Namespace -> holder -> how many of its leases are not recorded as unrenewed; never 0."""
         self.renewers_with_leases: dict[str, int] = defaultdict(int)
-        """Namespace -> how many of them are known to renew."""
+        """Namespace -> how many of those holders are known to renew."""
         self.lost_with_leases: dict[str, tuple[int, int]] = {}
         """Namespace -> a count of the brakes, and the event index at that time. It only spares them counting again."""
         self.lease_tokens: SortedSets[str, int] = SortedSets()
@@ -459,21 +462,32 @@ class State:
         self.leases.put(lease.id, lease)
         namespace = lease.namespace
         if self.leases_by_holder.add((namespace, lease.holder), lease.id):
-            self.count_holder(namespace, lease.holder, 1)
+            self.holders.add(namespace, lease.holder)
+        if lease.renewal is not UNRENEWED:
+            self.count_renewed(namespace, lease.holder, 1)
         self.lease_tokens.add(namespace, lease.token)
         if lease.session_id:
             self.leases_by_session.add(lease.session_id, lease.id)
         else:
             self.timers.schedule(lease.deadline_ms + 1, _LEASE, lease.id, namespace)
 
-    def count_holder(self, namespace: str, holder: str, change: int) -> None:
-        """Count a holder's first lease (+1), or the end of its last one (-1)."""
-        (self.holders.add if change > 0 else self.holders.remove)(namespace, holder)
-        if holder in self.renewers.get(namespace, ()):
-            self.renewers_with_leases[namespace] += change
+    def replace_lease(self, lease: Lease) -> None:
+        """Replace a lease by one that differs only in `kind` and `renewal`."""
+        change = (lease.renewal is not UNRENEWED) - (self.leases.rows[lease.id].renewal is not UNRENEWED)
+        self.leases.put(lease.id, lease)
+        if change:
+            self.count_renewed(lease.namespace, lease.holder, change)
+            self.lost_with_leases.pop(lease.namespace, None)  # that count may rise here without an event
 
-    def is_ticket_holder(self, holder: str) -> bool:
-        return holder == TICKET_HOLDER and self.features.tickets
+    def count_renewed(self, namespace: str, holder: str, change: int) -> None:
+        counts = self.renewed_leases[namespace]
+        before = counts.get(holder, 0)
+        if after := before + change:
+            counts[holder] = after
+        else:
+            del counts[holder]
+        if not (before and after) and holder in self.renewers.get(namespace, ()):
+            self.renewers_with_leases[namespace] += 1 if after else -1
 
     def note_renewer(self, namespace: str, holder: str) -> None:
         """Record that a holder renews, or said that it will."""
@@ -481,18 +495,22 @@ class State:
         if holder in known:
             return
         if len(known) >= IDLE_RENEWERS_MAX + 2 * self.renewers_with_leases.get(namespace, 0):
-            idle = [each for each in known if (namespace, each) not in self.leases_by_holder]
+            idle = [each for each in known if each not in self.renewed_leases[namespace]]
             for each in idle[: -IDLE_RENEWERS_MAX // 2]:
                 del known[each]
         known[holder] = None
-        if (namespace, holder) in self.leases_by_holder:
+        if holder in self.renewed_leases[namespace]:
             self.renewers_with_leases[namespace] += 1
 
     def drop_lease(self, lease: Lease) -> None:
         self.leases.pop(lease.id)
         namespace = lease.namespace
         if self.leases_by_holder.discard((namespace, lease.holder), lease.id):
-            self.count_holder(namespace, lease.holder, -1)
+            self.holders.remove(namespace, lease.holder)
+        if lease.renewal is not UNRENEWED:
+            self.count_renewed(namespace, lease.holder, -1)
+        if self.admissions.rows:
+            self.admissions.discard(lease.id)
         self.lease_tokens.remove(namespace, lease.token)
         if lease.session_id:
             self.leases_by_session.discard(lease.session_id, lease.id)

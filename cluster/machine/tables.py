@@ -555,8 +555,6 @@ class DeadlineTable(Table[K, D]):
     A row's number is its token.
     """
 
-    VIEW_IS_WRITTEN = True
-
     def fill(self, keys: Sequence[K], tokens: Sequence[int], rows: Sequence[D]) -> None:
         """Bulk `put`, in order of tokens. Raises ValueError for a duplicate."""
         before = len(self.rows)
@@ -567,7 +565,9 @@ class DeadlineTable(Table[K, D]):
         self._digest.total += sum(
             [_hash_bytes(_encode((row.token, row.ttl_ms, row.deadline_ms)), salt) for row in rows]
         )
-        self._digest.total += sum([_hash_bytes(_encode(replace(row, ttl_ms=0, deadline_ms=0)), salt) for row in rows])
+        self._digest.total += sum(
+            [_hash_bytes(_encode(replace(row, ttl_ms=0, deadline_ms=0).written()), salt) for row in rows]
+        )
         self._order.extend(tokens, keys)
 
     def prolong(self, changed: dict[K, D]) -> None:
@@ -590,7 +590,7 @@ class DeadlineTable(Table[K, D]):
     @override
     def _hash(self, record: D) -> int:
         time = _hash_bytes(_encode((record.token, record.ttl_ms, record.deadline_ms)), self._salt)
-        return time + _hash_bytes(_encode(replace(record, ttl_ms=0, deadline_ms=0)), self._salt)
+        return time + _hash_bytes(_encode(replace(record, ttl_ms=0, deadline_ms=0).written()), self._salt)
 
 
 # -- The table of resources --------------------------------------------------------------------------------------------

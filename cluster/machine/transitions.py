@@ -237,7 +237,7 @@ def mark_expired(state: State, resource: Resource, holder: str) -> None:
 
 
 def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
-    """Record that this lease is no timer. The revision stays."""
+    """Record that this lease is no timer, at a level without kinds. The revision stays."""
     return _move(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
 
 

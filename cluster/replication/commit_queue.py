@@ -439,8 +439,8 @@ class CommitQueue:
 
 def may_be_comeback(operation: Operation) -> bool:
     if isinstance(operation, AcquireLease):
-        return bool(operation.generation or operation.lost_generation)
-    return isinstance(operation, OpenSession) and operation.resumes
+        return bool(operation.generation or operation.lost_generation or operation.ticket_id)
+    return isinstance(operation, OpenSession) and (operation.resumes or bool(operation.ticket_id))
 
 
 def _lost() -> NotLeader:

@@ -10,6 +10,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     REFUSAL_HOLDS,
     TOKEN_COUNTER_BITS,
+    UNRENEWED,
     AnswerKind,
     ResourceKey,
     ResourceState,
@@ -123,10 +124,13 @@ def check_lease_indexes(state: State) -> None:
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
     for name, lost in state.expired_holders.items():
-        assert sum((name, each) in state.leases_by_holder for each in lost) <= brakes._lost_with_leases_max(state, name)
+        assert sum(each in state.renewed_leases[name] for each in lost) <= brakes._lost_with_leases_max(state, name)
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}
     assert {key for key in state.lockouts if "\n\n" not in key} <= marked, "a mark outlives what it is about"
-    known = Counter(key[0] for key in holders if key[1] in state.renewers.get(key[0], ()))
+    renewed = Counter((each.namespace, each.holder) for each in state.leases.values() if each.renewal is not UNRENEWED)
+    assert renewed == {(name, each): n for name, some in state.renewed_leases.items() for each, n in some.items()}
+    assert set(state.admissions) <= set(state.leases), "an admission outlives its ticket"
+    known = Counter(key[0] for key in renewed if key[1] in state.renewers.get(key[0], ()))
     assert _counted(state.renewers_with_leases) == known
     _check_sets(state.lease_tokens, [(each.namespace, each.token) for each in state.leases.values()], 0)
     _check_sets(state.session_tokens, [(each.namespace, each.token) for each in state.sessions.values()], 0)

@@ -97,6 +97,7 @@ class Lease(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unguessable; made by the cluster. 1 to 64 bytes of printable ASCII."""
     namespace: _builtins.str
@@ -148,6 +149,11 @@ class Lease(_message.Message):
     """
     generation: _builtins.int
     """Only in the answer to an acquire: the generation of its resource. 0: the cluster is older than version 0.3."""
+    kind: _builtins.str
+    """"heartbeat": a program renews it, or its session. "timer": it is meant to run out; a renewal with a TTL of up to an
+    hour makes it a heartbeat. "ticket": see TemporaryService. Empty: the node is older than version 0.5, or the lease
+    ended under such a version.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the holder gave it."""
@@ -175,10 +181,11 @@ class Lease(_message.Message):
         kept: _builtins.bool = ...,
         contains_kept: _builtins.bool = ...,
         generation: _builtins.int = ...,
+        kind: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "holder", b"holder", "id", b"id", "kept", b"kept", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -250,8 +257,8 @@ class AcquireRequest(_message.Message):
     longest grace that any acquire of this generation asked for applies.
     """
     renewed: _builtins.bool
-    """The holder will renew the lease, so the brakes count its expiry as a missed heartbeat. Without this, they ignore a
-    lease whose holder has never renewed any. Without effect with a session.
+    """The holder will renew the lease, so it is a heartbeat, whose expiry the brakes count. Without this it is a timer,
+    which they ignore until it is renewed. Without effect with a session.
     """
     existing: _builtins.bool
     """Only if the cluster tracks a resource of exactly this name, or remembers that it was kept: NOT_FOUND
@@ -286,7 +293,8 @@ class AcquireRequest(_message.Message):
     """
     ticket: _builtins.str
     """A ticket for this resource (TemporaryService). It stands in for the grant's `resources`, for the ticket's
-    generation only: NOT_FOUND (GONE) if it is for another, or is not known.
+    generation only: NOT_FOUND (GONE) if it is for another, or is not known. While it is open, it admits one lease at a
+    time past alarms, quotas and rates.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:

@@ -16,7 +16,7 @@ from garbagetruck.v1 import error_pb2 as garbagetruck_dot_v1_dot_error__pb2
 from garbagetruck.v1 import header_pb2 as garbagetruck_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dgarbagetruck/v1/session.proto\x12\x0fgarbagetruck.v1\x1a\x1bgarbagetruck/v1/error.proto\x1a\x1cgarbagetruck/v1/header.proto\"\xc7\x01\n\x07Session\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x05 \x01(\x03\x12\x13\n\x0blease_count\x18\x06 \x01(\x03\x12,\n\x05state\x18\x07 \x01(\x0e\x32\x1d.garbagetruck.v1.SessionState\x12\x12\n\nend_reason\x18\x08 \x01(\t\x12\x10\n\x08\x65nded_ms\x18\t \x01(\x03\"}\n\x12OpenSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x03\x12\x14\n\x07resumes\x18\x05 \x01(\x08H\x00\x88\x01\x01\x42\n\n\x08_resumes\"q\n\x13OpenSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07session\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Session\"P\n\x13RenewSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\"\x87\x01\n\x14RenewSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x01(\x03\x12\x18\n\x0blease_count\x18\x03 \x01(\x03H\x00\x88\x01\x01\x42\x0e\n\x0c_lease_count\"S\n\x17KeepSessionAliveRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x13\n\x0bsession_ids\x18\x03 \x03(\t\"\x9f\x01\n\x18KeepSessionAliveResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x14\n\x0cremaining_ms\x18\x03 \x03(\x03\x12*\n\x06\x65rrors\x18\x04 \x03(\x0b\x32\x1a.garbagetruck.v1.ItemError\"=\n\x14\x41ttachSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\"-\n\x15\x41ttachSessionResponse\x12\x14\n\x0cvalid_for_ms\x18\x01 \x01(\x03\"r\n\x13\x43loseSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x11\n\ton_behalf\x18\x04 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\"\\\n\x14\x43loseSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x13\n\x0blease_count\x18\x02 \x01(\x03\"q\n\x11GetSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\x12\x12\n\nsession_id\x18\x03 \x01(\t\"p\n\x12GetSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07session\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Session\"\x96\x01\n\x13ListSessionsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x0e\n\x06holder\x18\x05 \x01(\t\"\x8c\x01\n\x14ListSessionsResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12*\n\x08sessions\x18\x02 \x03(\x0b\x32\x18.garbagetruck.v1.Session\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t*|\n\x0cSessionState\x12\x1d\n\x19SESSION_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14SESSION_STATE_ACTIVE\x10\x01\x12\x19\n\x15SESSION_STATE_EXPIRED\x10\x02\x12\x18\n\x14SESSION_STATE_CLOSED\x10\x03\x32\xa7\x05\n\x0eSessionService\x12X\n\x0bOpenSession\x12#.garbagetruck.v1.OpenSessionRequest\x1a$.garbagetruck.v1.OpenSessionResponse\x12[\n\x0cRenewSession\x12$.garbagetruck.v1.RenewSessionRequest\x1a%.garbagetruck.v1.RenewSessionResponse\x12k\n\x10KeepSessionAlive\x12(.garbagetruck.v1.KeepSessionAliveRequest\x1a).garbagetruck.v1.KeepSessionAliveResponse(\x01\x30\x01\x12`\n\rAttachSession\x12%.garbagetruck.v1.AttachSessionRequest\x1a&.garbagetruck.v1.AttachSessionResponse0\x01\x12[\n\x0c\x43loseSession\x12$.garbagetruck.v1.CloseSessionRequest\x1a%.garbagetruck.v1.CloseSessionResponse\x12U\n\nGetSession\x12\".garbagetruck.v1.GetSessionRequest\x1a#.garbagetruck.v1.GetSessionResponse\x12[\n\x0cListSessions\x12$.garbagetruck.v1.ListSessionsRequest\x1a%.garbagetruck.v1.ListSessionsResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dgarbagetruck/v1/session.proto\x12\x0fgarbagetruck.v1\x1a\x1bgarbagetruck/v1/error.proto\x1a\x1cgarbagetruck/v1/header.proto\"\xc7\x01\n\x07Session\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x03\x12\x14\n\x0cremaining_ms\x18\x05 \x01(\x03\x12\x13\n\x0blease_count\x18\x06 \x01(\x03\x12,\n\x05state\x18\x07 \x01(\x0e\x32\x1d.garbagetruck.v1.SessionState\x12\x12\n\nend_reason\x18\x08 \x01(\t\x12\x10\n\x08\x65nded_ms\x18\t \x01(\x03\"\x8d\x01\n\x12OpenSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0e\n\x06holder\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x03\x12\x14\n\x07resumes\x18\x05 \x01(\x08H\x00\x88\x01\x01\x12\x0e\n\x06ticket\x18\x06 \x01(\tB\n\n\x08_resumes\"q\n\x13OpenSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07session\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Session\"P\n\x13RenewSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\"\x87\x01\n\x14RenewSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x01(\x03\x12\x18\n\x0blease_count\x18\x03 \x01(\x03H\x00\x88\x01\x01\x42\x0e\n\x0c_lease_count\"S\n\x17KeepSessionAliveRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x13\n\x0bsession_ids\x18\x03 \x03(\t\"\x9f\x01\n\x18KeepSessionAliveResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x14\n\x0cremaining_ms\x18\x03 \x03(\x03\x12*\n\x06\x65rrors\x18\x04 \x03(\x0b\x32\x1a.garbagetruck.v1.ItemError\"=\n\x14\x41ttachSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nsession_id\x18\x02 \x01(\t\"-\n\x15\x41ttachSessionResponse\x12\x14\n\x0cvalid_for_ms\x18\x01 \x01(\x03\"r\n\x13\x43loseSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x12\n\nsession_id\x18\x03 \x01(\t\x12\x11\n\ton_behalf\x18\x04 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\"\\\n\x14\x43loseSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x13\n\x0blease_count\x18\x02 \x01(\x03\"q\n\x11GetSessionRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\x12\x12\n\nsession_id\x18\x03 \x01(\t\"p\n\x12GetSessionResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12)\n\x07session\x18\x02 \x01(\x0b\x32\x18.garbagetruck.v1.Session\"\x96\x01\n\x13ListSessionsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x0e\n\x06holder\x18\x05 \x01(\t\"\x8c\x01\n\x14ListSessionsResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12*\n\x08sessions\x18\x02 \x03(\x0b\x32\x18.garbagetruck.v1.Session\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t*|\n\x0cSessionState\x12\x1d\n\x19SESSION_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14SESSION_STATE_ACTIVE\x10\x01\x12\x19\n\x15SESSION_STATE_EXPIRED\x10\x02\x12\x18\n\x14SESSION_STATE_CLOSED\x10\x03\x32\xa7\x05\n\x0eSessionService\x12X\n\x0bOpenSession\x12#.garbagetruck.v1.OpenSessionRequest\x1a$.garbagetruck.v1.OpenSessionResponse\x12[\n\x0cRenewSession\x12$.garbagetruck.v1.RenewSessionRequest\x1a%.garbagetruck.v1.RenewSessionResponse\x12k\n\x10KeepSessionAlive\x12(.garbagetruck.v1.KeepSessionAliveRequest\x1a).garbagetruck.v1.KeepSessionAliveResponse(\x01\x30\x01\x12`\n\rAttachSession\x12%.garbagetruck.v1.AttachSessionRequest\x1a&.garbagetruck.v1.AttachSessionResponse0\x01\x12[\n\x0c\x43loseSession\x12$.garbagetruck.v1.CloseSessionRequest\x1a%.garbagetruck.v1.CloseSessionResponse\x12U\n\nGetSession\x12\".garbagetruck.v1.GetSessionRequest\x1a#.garbagetruck.v1.GetSessionResponse\x12[\n\x0cListSessions\x12$.garbagetruck.v1.ListSessionsRequest\x1a%.garbagetruck.v1.ListSessionsResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,38 +24,38 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'garbagetruck.v1.session_pb2
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017garbagetruck.v1Z\036garbagetruck/v1;garbagetruckv1'
-  _globals['_SESSIONSTATE']._serialized_start=1865
-  _globals['_SESSIONSTATE']._serialized_end=1989
+  _globals['_SESSIONSTATE']._serialized_start=1882
+  _globals['_SESSIONSTATE']._serialized_end=2006
   _globals['_SESSION']._serialized_start=110
   _globals['_SESSION']._serialized_end=309
-  _globals['_OPENSESSIONREQUEST']._serialized_start=311
-  _globals['_OPENSESSIONREQUEST']._serialized_end=436
-  _globals['_OPENSESSIONRESPONSE']._serialized_start=438
-  _globals['_OPENSESSIONRESPONSE']._serialized_end=551
-  _globals['_RENEWSESSIONREQUEST']._serialized_start=553
-  _globals['_RENEWSESSIONREQUEST']._serialized_end=633
-  _globals['_RENEWSESSIONRESPONSE']._serialized_start=636
-  _globals['_RENEWSESSIONRESPONSE']._serialized_end=771
-  _globals['_KEEPSESSIONALIVEREQUEST']._serialized_start=773
-  _globals['_KEEPSESSIONALIVEREQUEST']._serialized_end=856
-  _globals['_KEEPSESSIONALIVERESPONSE']._serialized_start=859
-  _globals['_KEEPSESSIONALIVERESPONSE']._serialized_end=1018
-  _globals['_ATTACHSESSIONREQUEST']._serialized_start=1020
-  _globals['_ATTACHSESSIONREQUEST']._serialized_end=1081
-  _globals['_ATTACHSESSIONRESPONSE']._serialized_start=1083
-  _globals['_ATTACHSESSIONRESPONSE']._serialized_end=1128
-  _globals['_CLOSESESSIONREQUEST']._serialized_start=1130
-  _globals['_CLOSESESSIONREQUEST']._serialized_end=1244
-  _globals['_CLOSESESSIONRESPONSE']._serialized_start=1246
-  _globals['_CLOSESESSIONRESPONSE']._serialized_end=1338
-  _globals['_GETSESSIONREQUEST']._serialized_start=1340
-  _globals['_GETSESSIONREQUEST']._serialized_end=1453
-  _globals['_GETSESSIONRESPONSE']._serialized_start=1455
-  _globals['_GETSESSIONRESPONSE']._serialized_end=1567
-  _globals['_LISTSESSIONSREQUEST']._serialized_start=1570
-  _globals['_LISTSESSIONSREQUEST']._serialized_end=1720
-  _globals['_LISTSESSIONSRESPONSE']._serialized_start=1723
-  _globals['_LISTSESSIONSRESPONSE']._serialized_end=1863
-  _globals['_SESSIONSERVICE']._serialized_start=1992
-  _globals['_SESSIONSERVICE']._serialized_end=2671
+  _globals['_OPENSESSIONREQUEST']._serialized_start=312
+  _globals['_OPENSESSIONREQUEST']._serialized_end=453
+  _globals['_OPENSESSIONRESPONSE']._serialized_start=455
+  _globals['_OPENSESSIONRESPONSE']._serialized_end=568
+  _globals['_RENEWSESSIONREQUEST']._serialized_start=570
+  _globals['_RENEWSESSIONREQUEST']._serialized_end=650
+  _globals['_RENEWSESSIONRESPONSE']._serialized_start=653
+  _globals['_RENEWSESSIONRESPONSE']._serialized_end=788
+  _globals['_KEEPSESSIONALIVEREQUEST']._serialized_start=790
+  _globals['_KEEPSESSIONALIVEREQUEST']._serialized_end=873
+  _globals['_KEEPSESSIONALIVERESPONSE']._serialized_start=876
+  _globals['_KEEPSESSIONALIVERESPONSE']._serialized_end=1035
+  _globals['_ATTACHSESSIONREQUEST']._serialized_start=1037
+  _globals['_ATTACHSESSIONREQUEST']._serialized_end=1098
+  _globals['_ATTACHSESSIONRESPONSE']._serialized_start=1100
+  _globals['_ATTACHSESSIONRESPONSE']._serialized_end=1145
+  _globals['_CLOSESESSIONREQUEST']._serialized_start=1147
+  _globals['_CLOSESESSIONREQUEST']._serialized_end=1261
+  _globals['_CLOSESESSIONRESPONSE']._serialized_start=1263
+  _globals['_CLOSESESSIONRESPONSE']._serialized_end=1355
+  _globals['_GETSESSIONREQUEST']._serialized_start=1357
+  _globals['_GETSESSIONREQUEST']._serialized_end=1470
+  _globals['_GETSESSIONRESPONSE']._serialized_start=1472
+  _globals['_GETSESSIONRESPONSE']._serialized_end=1584
+  _globals['_LISTSESSIONSREQUEST']._serialized_start=1587
+  _globals['_LISTSESSIONSREQUEST']._serialized_end=1737
+  _globals['_LISTSESSIONSRESPONSE']._serialized_start=1740
+  _globals['_LISTSESSIONSRESPONSE']._serialized_end=1880
+  _globals['_SESSIONSERVICE']._serialized_start=2009
+  _globals['_SESSIONSERVICE']._serialized_end=2688
 # @@protoc_insertion_point(module_scope)

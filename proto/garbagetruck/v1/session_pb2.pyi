@@ -114,6 +114,7 @@ class OpenSessionRequest(_message.Message):
     HOLDER_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     RESUMES_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the session. Empty = "default"."""
     request_id: _builtins.str
@@ -128,6 +129,10 @@ class OpenSessionRequest(_message.Message):
     """It replaces a session that expired, in order to take its resources back. No alarm, quota or rate refuses that, once
     for each such resource. Absent: the cluster assumes so if a session of this holder has expired.
     """
+    ticket: _builtins.str
+    """An open ticket (TemporaryService) whose resource the holder will lease in this session. No alarm, quota or rate
+    refuses the session then, as long as the ticket admits a lease: see AcquireRequest.ticket.
+    """
     def __init__(
         self,
         *,
@@ -136,10 +141,11 @@ class OpenSessionRequest(_message.Message):
         holder: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
         resumes: _builtins.bool | None = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_resumes", b"_resumes", "resumes", b"resumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resumes", b"_resumes", "holder", b"holder", "namespace", b"namespace", "request_id", b"request_id", "resumes", b"resumes", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resumes", b"_resumes", "holder", b"holder", "namespace", b"namespace", "request_id", b"request_id", "resumes", b"resumes", "ticket", b"ticket", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__resumes: _TypeAlias = _typing.Literal["resumes"]  # noqa: Y015
     _WhichOneofArgType__resumes: _TypeAlias = _typing.Literal["_resumes", b"_resumes"]  # noqa: Y015
