@@ -46,6 +46,16 @@ MUTANTS = {
         lambda request, send: send(request),
         "integration/cleanup/test_s3_answers.py::test_i8_failed_delete_is_not_resent[hang_up]",
     ),
+    "a-holder-that-renews-has-no-timers": (
+        "cluster.machine.kinds.is_unrenewed",
+        lambda state, lease: lease.holder not in state.renewers.get(lease.namespace, ()),
+        "unit/machine/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
+    ),
+    "a-ticket-admits-nobody": (
+        "cluster.machine.comebacks.admits",
+        lambda *_: False,
+        "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
+    ),
     "scan-trusts-its-parser": (
         "cli.scan.mentions.Mentions.place_of",
         lambda *_: "",

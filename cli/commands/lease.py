@@ -3,7 +3,8 @@
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -278,20 +279,16 @@ def release(
     ids = lease_ids or []
 
     async def work(truck: Truck) -> list[GarbageTruckError | None]:
-        of_others = set(ids if on_behalf else ())
-        if on_behalf is None:  # the command line is never the holder of a session
-            of_others = await _matching(truck, ids, lambda each: bool(each.session_id))
+        of_others = await _of_sessions(truck, ids) if on_behalf is None else set(ids if on_behalf else ())
         if of_others and invocation.request_id:
             of_others = set(ids)  # one request id allows only one request, and waiting is safer
-        relied_on = of_others  # nobody relies on a ticket; a keep must be sent even if no read is answered
-        if on_behalf and not keep_resource and len(ids) <= READS_AT_ONCE_MAX:
-            relied_on = await _matching(truck, ids, lambda each: each.kind != LeaseKind.TICKET)
+        is_delayed = not keep_resource and await _may_be_relied_on(truck, [*of_others])
         errors: dict[str, GarbageTruckError | None] = {}
         for waits in (True, False):
             part = [each for each in ids if (each in of_others) is waits]
             answers = await truck.release(part, keep_resource=keep_resource, on_behalf=waits, reason=reason)
             errors.update(zip(part, answers, strict=True))
-        if not keep_resource and any(errors[each] is None for each in relied_on):
+        if is_delayed and any(errors[each] is None for each in of_others):
             _note_waiting(invocation)
         return [errors[each] for each in ids]
 
@@ -307,15 +304,26 @@ def _note_waiting(invocation: Invocation) -> None:
     note(f"a session that lives on can notice this too late; to be certain, close it ({sessions} shows them)")
 
 
-async def _matching(truck: Truck, ids: Sequence[str], matches: Callable[[Lease], bool]) -> set[str]:
-    """The leases that match, or that may, because they cannot be read."""
+async def _may_be_relied_on(truck: Truck, ids: Sequence[str]) -> bool:
+    """Whether one of these leases is no ticket. It reads only up to the first such lease."""
+    with suppress(Refused):
+        for each in ids:
+            if (await truck.get_lease(each)).kind != LeaseKind.TICKET:
+                break
+        else:
+            return False
+    return True
+
+
+async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
+    """The leases that belong to a session, or may: the command line is never the holder of those."""
     found: set[str] = set()
     for part in batched(ids, READS_AT_ONCE_MAX):
         leases = await asyncio.gather(*map(truck.get_lease, part), return_exceptions=True)
         for lease_id, lease in zip(part, leases, strict=True):
             if not isinstance(lease, Lease | Refused):
                 raise lease
-            if isinstance(lease, Refused) or matches(lease):  # the release reports what is wrong with an id
+            if isinstance(lease, Refused) or lease.session_id:  # the release reports what is wrong with an id
                 found.add(lease_id)
     return found
 

@@ -422,7 +422,7 @@ def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
 
 def _describe_renewal(lease: LeaseSummary, clock_ms: int) -> str:
     if lease.kind == LeaseKind.TICKET:
-        return f"a ticket, ends in {_about(lease.remaining_ms)}, or when its receiver ends it"
+        return f"ends in {_about(lease.remaining_ms)}, or when a take_over block completes"
     ends = f"ends in {_about(lease.remaining_ms)} unless it is renewed"
     if lease.kind == LeaseKind.TIMER:
         return f"a timer, {ends}"

@@ -353,9 +353,7 @@ async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lea
         holders, after = holders[:size], holders[size - 1].name if len(holders) > size else ""
     response = lease_pb2.ListHoldersResponse(next_page_token=pages.next_page_token(request, after))
     for each in holders:
-        response.holders.add(
-            name=each.name, leases=each.leases, silent_ms=each.silent_ms, remaining_ms=each.remaining_ms
-        )
+        response.holders.add(**each._asdict())
     return response
 
 

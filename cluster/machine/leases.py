@@ -133,10 +133,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         stores.note_use(state, (operation.cleanup, *operation.later))
     _emit(state, _ACQUIRED, lease)
     if is_back:
-        expired_id = comebacks.expired_lease(state, resource.key, resource.generation, holder)
-        if expired_id in state.leases:
-            end_with_session(state, state.leases[expired_id])
-        comebacks.note_return(state, lease, expired_id)
+        _use_up_comeback(state, lease, resource)
     elif is_admitted:
         comebacks.note_admitted(state, operation.ticket_id, lease)
     if operation.renewed:
@@ -145,6 +142,13 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
     brakes.note_return(state, namespace, holder)
     return _granted(state, view_lease(state, lease, state.clock_ms), resource)
+
+
+def _use_up_comeback(state: State, lease: Lease, resource: Resource) -> None:
+    expired_id = comebacks.expired_lease(state, resource.key, resource.generation, lease.holder)
+    if expired_id in state.leases:
+        end_with_session(state, state.leases[expired_id])
+    comebacks.note_return(state, lease, expired_id)
 
 
 def _granted(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:

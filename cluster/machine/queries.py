@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cluster.machine import (
     brakes,
     expectations,
@@ -115,6 +116,8 @@ class HolderView(NamedTuple):
     leases: int
     silent_ms: int
     remaining_ms: int
+    is_silent: bool
+    """Two thirds of a heartbeat's TTL have passed. Clients renew three times in one."""
 
 
 class Holdings(NamedTuple):
@@ -519,7 +522,8 @@ class Queries:
             ids = islice(state.leases_by_holder.values((namespace, name)), HOLDER_SAMPLE_MAX)
             sample = [view_lease(state, state.leases[each], clock_ms) for each in ids]
             silent_ms = max(0, clock_ms - max(map(heard_ms, sample)))
-            return HolderView(name, count, silent_ms, min(each.remaining_ms for each in sample))
+            is_silent = any(each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample)
+            return HolderView(name, count, silent_ms, min(each.remaining_ms for each in sample), is_silent)
 
         def heard_ms(lease: LeaseView) -> int:
             if lease.session_id in state.overdue:

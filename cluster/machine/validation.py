@@ -144,7 +144,6 @@ def _check_holder_release(operation: ReleaseHolder, _: Bounds) -> None:
 def _check_opening(operation: OpenSession, bounds: Bounds) -> None:
     _text("holder", operation.holder, HOLDER_BYTES_MAX)
     _text("session_id", operation.session_id, ID_BYTES_MAX)
-    _text("ticket_id", operation.ticket_id, ID_BYTES_MAX, empty=True)
     _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
     _ttl(operation.ttl_ms, bounds)
 
@@ -274,8 +273,6 @@ def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
         _number("generation", operation.generation, 0, TOKEN_LIMIT)
     if operation.lost_generation:
         _number("lost_generation", operation.lost_generation, 0, TOKEN_LIMIT)
-    if operation.ticket_id:
-        _text("ticket_id", operation.ticket_id, ID_BYTES_MAX)
     if operation.unkeep and operation.cleanup is None:
         raise _Bad("unkeep", "needs the cleanup whose target was kept; name it")
     if operation.unkeep and operation.generation:

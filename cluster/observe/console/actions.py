@@ -17,7 +17,7 @@ from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_sample, is_silent
+from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_sample
 from garbagetruck.cluster.observe.console.rendering import moment, resource_link
 from garbagetruck.cluster.observe.console.visit import Visit, sizes
 from garbagetruck.v1 import cleanup_pb2
@@ -285,7 +285,7 @@ async def end_leases(visit: Visit) -> Plan:
         f"This ends {counted(holder.leases, 'lease')}. It was last heard {heard}.",
         f"Each resource without another lease, a hold or a keep is deleted after {wait}its grace. No brake stops that.",
     )
-    seen = f"{counted(holder.leases, 'lease')}, {'silent' if is_silent(holder) else 'not silent'}"
+    seen = f"{counted(holder.leases, 'lease')}, {'silent' if holder.is_silent else 'not silent'}"
     leases = (await visit.call("LeaseService.ListLeases", page_size=GLANCE_ROWS_MAX, **fields)).leases
     return Plan("End the leases", effects, run, "/holders", seen, leases=leases, subject=holder.name, is_dangerous=True)
 

@@ -246,7 +246,7 @@ async def holders(visit: Visit) -> Context:
     namespaces = await visit.namespaces()
     counts, after, name = sizes(namespaces, "holders"), visit.get("after"), visit.get("holder")
     found = await visit.gather("LeaseService.ListHolders", counts, HOLDERS_COMPARED_MAX, after, holder=name)
-    found.rows.sort(key=lambda row: (not is_silent(row[1]), -row[1].leases, row[1].name))
+    found.rows.sort(key=lambda row: (not row[1].is_silent, -row[1].leases, row[1].name))
     leases = None
     if name:
         where = {namespace: each.leases for namespace, each in found.rows}
@@ -255,16 +255,11 @@ async def holders(visit: Visit) -> Context:
     return {
         "namespaces": namespaces,
         "found": found,
-        "shown": [(namespace, each, is_silent(each), is_sample(each)) for namespace, each in found.rows[:ROWS_MAX]],
+        "shown": [(namespace, each, each.is_silent, is_sample(each)) for namespace, each in found.rows[:ROWS_MAX]],
         "sample_max": HOLDER_SAMPLE_MAX,
         "leases": leases,
         "expired": expired,
     }
-
-
-def is_silent(holder: Any) -> bool:
-    """Whether two thirds of a TTL have passed. Clients renew three times in one."""
-    return bool(holder.silent_ms > 2 * holder.remaining_ms)
 
 
 def is_sample(holder: Any) -> bool:

@@ -1222,6 +1222,7 @@ class Holder(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     SILENT_MS_FIELD_NUMBER: _builtins.int
     REMAINING_MS_FIELD_NUMBER: _builtins.int
+    IS_SILENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     leases: _builtins.int
@@ -1230,6 +1231,8 @@ class Holder(_message.Message):
     """The time since it last acquired or renewed, in milliseconds, judged by a sample of its leases."""
     remaining_ms: _builtins.int
     """The time until the first of those leases expires, in milliseconds."""
+    is_silent: _builtins.bool
+    """It has missed two renewals of a heartbeat among those leases. A holder of timers or tickets is never silent."""
     def __init__(
         self,
         *,
@@ -1237,10 +1240,11 @@ class Holder(_message.Message):
         leases: _builtins.int = ...,
         silent_ms: _builtins.int = ...,
         remaining_ms: _builtins.int = ...,
+        is_silent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases", "name", b"name", "remaining_ms", b"remaining_ms", "silent_ms", b"silent_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_silent", b"is_silent", "leases", b"leases", "name", b"name", "remaining_ms", b"remaining_ms", "silent_ms", b"silent_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

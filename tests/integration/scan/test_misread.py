@@ -131,6 +131,20 @@ def test_what_a_program_holds_is_not_on_trial(site):
         assert not json.loads(site.scan().stdout)["on_trial"]
 
 
+def test_reader_hides_no_trial(site):
+    site.plant(*PHOTOS, "back.jpg")
+    site.refer(*PHOTOS)
+    site.scan("--references used --import-file garbage --name 'up/{name}'")
+    site.run("resource import garbage")
+    site.refer(*PHOTOS, "back.jpg")
+    with site.truck.session(ttl="1h") as session:
+        session.acquire("up/back.jpg", existing=True)
+        (trial,) = json.loads(site.scan().stdout)["on_trial"]
+    site.run(trial["command"].removeprefix("garbagetruck "))
+    site.cluster.advance("9d")
+    assert site.left() == sorted([*PHOTOS, "back.jpg"])
+
+
 def test_fresh_copy_with_old_times_is_young(site, monkeypatch):
     monkeypatch.setattr(scan, "time", time)
     site.plant("../backup/a", days=90)

@@ -25,6 +25,7 @@ async def test_acquire_returns_all_lease_fields(api: Stand) -> None:
         )
     )
     assert answer.lease == lease_pb2.Lease(
+        kind="timer",
         id=f"{1:026d}",
         namespace="default",
         resource="uploads/42",

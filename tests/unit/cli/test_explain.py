@@ -8,7 +8,6 @@ import pytest
 from garbagetruck.cli.commands.resource import story_fields, story_lines
 from garbagetruck.cli.output.events import detail_of
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
-from garbagetruck.cluster.machine.model import TICKET_HOLDER
 from tests.unit.cli.running import fields, output_of
 
 CLOCK_MS = 1_000_000
@@ -55,7 +54,7 @@ def test_text_shows_lease_renewal_and_end() -> None:
 
 
 def test_ticket_is_not_said_to_be_renewed() -> None:
-    ticket = replace(lease("l1", renewed_ms=CLOCK_MS - 3_400), holder=TICKET_HOLDER)
+    ticket = replace(lease("l1", renewed_ms=CLOCK_MS - 3_400), kind="ticket")
     assert story_lines("r", story((ticket,)))[-1].endswith("  ends in 26s, or when a take_over block completes")
 
 

@@ -188,7 +188,7 @@ def test_renewal_clears_no_expiry_while_unbraked(log: MachineDriver) -> None:
     log.namespace = "team"
     lasting = [log.lease(f"t{number}", f"h{number}", 3_600_000, renewed=True).id for number in range(3)]
     for number in range(3):
-        log.lease(f"u{number}", f"h{number}", 2_000 + number)
+        log.lease(f"u{number}", f"h{number}", 2_000 + number, renewed=True)
     log.outlast(1_500)
     assert engaged(log, "default")
     log.advance(500)
@@ -208,8 +208,11 @@ def test_expired_timers_do_not_engage_brake(log: MachineDriver) -> None:
     assert len(log.machine.ready(10)) == 5
 
 
+@pytest.mark.parametrize("level", [9, 10])
 @pytest.mark.parametrize("sign", ["renewed", "announced", "has a session", "renewed another"])
-def test_i1_expiry_counts_for_renewing_holder(log: MachineDriver, sign: str) -> None:
+def test_i1_expiry_counts_for_renewed_lease(sign: str, level: int) -> None:
+    """Level 9 knows only which holders renew, so it counts their timers, too."""
+    log = MachineDriver().begin(level=level, brake=BRAKE)
     for number in range(3):
         holder = f"h{number}"
         match sign:
@@ -225,7 +228,7 @@ def test_i1_expiry_counts_for_renewing_holder(log: MachineDriver, sign: str) -> 
         if sign == "renewed":
             log.renew(lease.id)
     log.outlast(1_000)
-    assert engaged(log)
+    assert engaged(log) == (level == 9 or sign in ("renewed", "announced"))
 
 
 def test_i1_level_6_lease_counts_after_upgrade() -> None:

@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cluster.machine.model import Lease, Session
 from garbagetruck.cluster.machine.tables import DeadlineTable, DigestSum
 from tests.support import integrity
@@ -46,9 +47,9 @@ def test_i3_prolong_matches_recomputed_digest(seed: int) -> None:
 
 @pytest.mark.parametrize("field", Lease.__struct_fields__)
 def test_i3_every_field_of_a_lease_counts(field: str) -> None:
-    one = lease(1)
+    one = replace(lease(1), kind=LeaseKind.TIMER)
     value = getattr(one, field)
-    other = {str: f"{value}x", int: value + 1 if isinstance(value, int) else 0, tuple: (("key", "value"),)}[type(value)]
+    other = value + (1 if isinstance(value, int) else "x" if isinstance(value, str) else (("key", "value"),))
     assert digest_of({"a": one}) != digest_of({"a": replace(one, **{field: other})})
 
 

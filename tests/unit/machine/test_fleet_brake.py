@@ -164,7 +164,7 @@ def test_i4_renewing_other_lease_counts_as_return(alone: bool) -> None:
     others: dict[int, str] = {}
     for number in range(10):
         log.namespace = fleet.places[number]
-        log.lease(f"short-{number}", f"service-{number}", 1_000, cleanup=file(f"short-{number}"))
+        log.lease(f"short-{number}", f"service-{number}", 1_000, cleanup=file(f"short-{number}"), renewed=True)
         others[number] = log.lease(f"long-{number}", f"service-{number}", 60_000).id
     log.outlast(1_000)
     assert fleet.seen().engaged

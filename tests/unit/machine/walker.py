@@ -264,6 +264,9 @@ class Walker:
         if self.rng.random() < 0.15:
             return replace(asked, unkeep=True, later=later, unkeep_all=len(later) == 1)
         if self.rng.random() < 0.1:
+            ticket_id = self.rng.choice(seen.leases) if seen is not None and getattr(seen, "leases", ()) else ""
+            return replace(asked, is_ticket=not ticket_id, ticket_id=ticket_id)
+        if self.rng.random() < 0.1:
             return replace(asked, generation=self.rng.choice((seen.generation, 1)) if seen is not None else 1)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
