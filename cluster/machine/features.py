@@ -41,7 +41,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
-        10: "streams that keep a session alive, and the kinds of leases",
+        10: "streams that keep a session alive, the kinds of leases, and keeps without a lease",
     }
 )
 """What a level added, for people."""
@@ -210,6 +210,8 @@ class Features:
     """A lease records its kind: see `kinds`. A ticket that is released on somebody's behalf ends at once."""
     ticket_admissions = Since(10)
     """An open ticket admits one lease at a time past alarms, quotas and rates: see `comebacks`."""
+    target_keeps = Since(10)
+    """A target can be kept without a lease, and a restore records where its backup ended: see `target_keeps`."""
 
 
 @lru_cache(maxsize=16)

@@ -4,8 +4,8 @@ Invariants:
 - A keep is never refused, since that would end in a deletion. Beyond the budget, the oldest keeps of the largest
   namespace are forgotten, and `Keeping.since_ms` says how far the memory still reaches.
 - A keep protects its target from the cleanups of every namespace. Fingerprints that collide protect too much.
-- A keep begins only for a target that its resource owns. So while a resource owns a target, no other keep of that
-  target, or within it, can appear: an orphan that passed `blocks` when it fell due stays clear.
+- A keep begins only for a target that its resource owns, or that has no owner at or above it. So while a resource owns
+  a target, no other keep of that target, or within it, can appear: an orphan that passed `blocks` stays clear.
 - A reader of a kept name owns no target, so its keeps are not taken back under another name while it reads (I1).
 - One name does not end another's keep by accident: see `may_unkeep`.
 
@@ -181,6 +181,11 @@ def concerning(state: State, resource: Resource) -> tuple[bool, bool]:
     return kept or bool(kept_targets(state, resource)), surrounds_keeps(state, resource)
 
 
+def stays_kept(state: State, owner: Resource, target: str) -> bool:
+    """Whether the target is kept, and this owner is not taking that back."""
+    return is_kept(state, target, besides=_unkeeper(state, owner))
+
+
 def _unkeeper(state: State, resource: Resource) -> str:
     return resource.namespace if resource.key in state.unkeepings.rows else ""
 
@@ -200,14 +205,26 @@ def remember(state: State, resource: Resource) -> None:
     state.unkeepings.discard(resource.key)
     if not _remembers(state):
         return
-    name, kept_s = _of_name(state, *resource.key), state.clock_ms // 1_000
+    name = _of_name(state, *resource.key)
     if resource.cleanup is None:
-        state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, kept_s), ())
+        state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, state.clock_ms // 1_000), ())
     for each in resource.cleanups_left:
-        folders = _folders(state.cluster_id, each.target.rpartition("/")[0])
-        target = _of_target(state, each.target).itself
-        state.keeps.add(resource.namespace, Keep(name, target, folders[0] if folders else NOTHING, kept_s), folders)
+        _add(state, resource.namespace, name, each.target)
     _evict(state, 1)
+
+
+def remember_target(state: State, namespace: str, name: str, target: str) -> None:
+    """Remember a target without an owner. An earlier keep is renewed instead: a second name would block its erasure."""
+    if _remembers(state):
+        earlier = next(state.keeps.within(namespace, _of_target(state, target).itself, NOTHING), None)
+        _add(state, namespace, earlier.name if earlier else _of_name(state, namespace, name), target)
+        _evict(state, 1)
+
+
+def _add(state: State, namespace: str, name: bytes, target: str) -> None:
+    folders = _folders(state.cluster_id, target.rpartition("/")[0])
+    keep = Keep(name, _of_target(state, target).itself, folders[0] if folders else NOTHING, state.clock_ms // 1_000)
+    state.keeps.add(namespace, keep, folders)
 
 
 def add_targets(state: State, resource: Resource) -> None:

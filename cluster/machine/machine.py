@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine import (
     sentences,
     stores,
     sweep,
+    target_keeps,
     validation,
 )
 from garbagetruck.cluster.machine.endings import Ending
@@ -225,6 +226,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.AcquireLease: leases.acquire,
     operations.RenewLeases: leases.renew,
     operations.ReleaseLeases: leases.release,
+    operations.KeepTarget: target_keeps.keep,
     operations.ReleaseHolder: leases.release_holder,
     operations.OpenSession: leases.open_session,
     operations.RenewSessions: leases.renew_sessions,

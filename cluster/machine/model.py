@@ -1025,6 +1025,15 @@ class Quarantine(Record, frozen=True):
     """The first stamp at which a cleanup may be claimed again; None before an operator has resumed."""
 
 
+class Restore(Record, frozen=True):
+    """The beginning of an incarnation."""
+
+    incarnation: int
+    clock_ms: int
+    last_token: int
+    """The highest token that the backup had drawn."""
+
+
 class Succession(Record, frozen=True):
     """The next incarnation, as `restoring.begin_incarnation` begins it."""
 

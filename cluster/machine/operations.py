@@ -207,6 +207,21 @@ class ReleaseLeases(Entry, frozen=True):
     """With `on_behalf`: the holder never got these leases. One may have been a comeback, which it can then repeat."""
 
 
+class KeepTarget(Entry, frozen=True):
+    """Keep the target of a cleanup, without a lease. A repetition changes nothing."""
+
+    entered_ms: int
+    namespace: str
+    holder: str
+    name: str
+    """The keep's name, if no resource owns the target."""
+    cleanup: CleanupSpec
+    generation: int = 0
+    """The owner that is kept with it. Any other owner refuses it."""
+    is_destination: bool = False
+    """The caller is about to put a file or folder there, so no resource may own anything within it either."""
+
+
 class ReleaseHolder(Entry, frozen=True):
     """Release up to `limit` leases of a holder; the outcome says how many remain."""
 
@@ -525,6 +540,7 @@ NamespaceOperation = (
     AcquireLease
     | RenewLeases
     | ReleaseLeases
+    | KeepTarget
     | ReleaseHolder
     | OpenSession
     | RenewSessions

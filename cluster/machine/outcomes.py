@@ -137,6 +137,10 @@ class LeasesReleased(Wire, frozen=True, tag=12):
     """Leases that the holder still has, where one entry could not end all that were meant (ReleaseHolder only)."""
 
 
+class TargetKept(Wire, frozen=True, tag=13):
+    token: int
+
+
 class SessionOpened(Wire, frozen=True, tag=20):
     session: SessionView
 
@@ -185,6 +189,7 @@ Outcome = (
     | LeaseGranted
     | LeasesRenewed
     | LeasesReleased
+    | TargetKept
     | SessionOpened
     | SessionsRenewed
     | SessionClosed

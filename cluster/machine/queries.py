@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine import (
     obstacles,
     overdue,
     sweep,
+    target_keeps,
 )
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.indexes import Queue
@@ -606,6 +607,15 @@ class Queries:
 
     def ownership(self, target: str) -> Ownership:
         return ownership(self._state, target)
+
+    def backup_lacked(self, token: int, lease_id: str) -> bool:
+        """See `target_keeps.backup_lacked`."""
+        return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms))
+
+    def claimants(self, resource: Resource) -> int:
+        """How many leases and holds it has, and how many holders may still take it back."""
+        absent = sum(each.may_return for each in self._state.absences.of_resource(resource.key))
+        return len(resource.leases) + len(resource.holds) + absent
 
     def answer(self, resource: Resource) -> HandlerAnswer | None:
         """What its handler said last, if that was neither an end nor a failure."""

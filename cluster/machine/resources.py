@@ -68,7 +68,7 @@ def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refu
     if resource is None:
         return _may_create(state, operation)
     if not resource.is_intact:
-        return _being_cleaned(state, resource)
+        return being_cleaned(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
         return over_quota(
             f"resource {resource.name!r}",
@@ -187,7 +187,7 @@ def _overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
     )
 
 
-def _being_cleaned(state: State, resource: Resource) -> Refused:
+def being_cleaned(state: State, resource: Resource) -> Refused:
     if resource.state is ResourceState.DEAD_LETTER:
         return Refused(
             Reason.RESOURCE_BEING_CLEANED,

@@ -28,11 +28,13 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     INCARNATION_MAX,
+    TOKEN_COUNTER_BITS,
     EventType,
     LaterEntry,
     Lease,
     Resource,
     ResourceState,
+    Restore,
     Session,
     Succession,
 )
@@ -51,6 +53,9 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
     assert succession.members, "somebody begins it"
     state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
+    if state.features.target_keeps:
+        last_token = (state.incarnation << TOKEN_COUNTER_BITS) + state.token_counter
+        state.restores.put(incarnation, Restore(incarnation, state.clock_ms, last_token))
     state.incarnation = incarnation
     state.incarnation_id = incarnation_id
     state.token_counter = 0

@@ -49,18 +49,20 @@ class Ownership(NamedTuple):
     is_going: bool = False
     """A cleanup has touched it, or still may."""
     is_kept: bool = False
+    """It is kept, or lies in a kept folder. An owner of a folder above it then waits until that is taken back."""
     contains_owned: bool = False
 
 
 def ownership(state: State, target: str) -> Ownership:
     overlap = state.targets.overlap(target)
     owned = overlap.container if overlap and overlap.owner is not None else target
+    around = (target, *containers(target))
     if (generation := state.targets.owner(owned)) is not None:
         owner = state.resources.of_generation(generation)
         if owned in keeps.kept_targets(state, owner):
             return Ownership(is_kept=True)
-        return Ownership(owner, is_part=owned != target, is_going=not owner.is_intact)
-    around = (target, *containers(target))
+        is_kept = any(keeps.stays_kept(state, owner, each) for each in around if len(each) > len(owned))
+        return Ownership(owner, is_part=owned != target, is_going=not owner.is_intact, is_kept=is_kept)
     return Ownership(
         is_going=any(state.embargoes.targets.owner(each) is not None for each in around),
         is_kept=any(keeps.is_kept(state, each) for each in around),

@@ -69,6 +69,7 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceKey,
     ResourceState,
+    Restore,
     Retiming,
     Revival,
     Session,
@@ -339,6 +340,7 @@ class State:
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
         self.overdue = OverdueTable(digest, 93)
         self.admissions = Table(digest, 94, Admission, _id)
+        self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""

@@ -30,6 +30,7 @@ from garbagetruck.cluster.machine.operations import (
     CloseBreaker,
     CloseSession,
     ForgetResource,
+    KeepTarget,
     Mutation,
     NoteRefusal,
     OnCluster,
@@ -133,6 +134,13 @@ def _check_renewal(operation: RenewLeases, bounds: Bounds) -> None:
 def _check_release(operation: ReleaseLeases, _: Bounds) -> None:
     _check_revoker(operation)
     _ids("lease_ids", operation.lease_ids)
+
+
+def _check_keep(operation: KeepTarget, _: Bounds) -> None:
+    _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
+    _text("place", operation.name, TARGET_BYTES_MAX)
+    _check_cleanup(operation.cleanup)
+    _number("generation", operation.generation, 0, TOKEN_LIMIT)
 
 
 def _check_holder_release(operation: ReleaseHolder, _: Bounds) -> None:
@@ -283,6 +291,7 @@ _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
     AcquireLease: _check_acquire,
     RenewLeases: _check_renewal,
     ReleaseLeases: _check_release,
+    KeepTarget: _check_keep,
     ReleaseHolder: _check_holder_release,
     OpenSession: _check_opening,
     RenewSessions: _check_heartbeat,

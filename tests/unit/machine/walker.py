@@ -34,6 +34,7 @@ from garbagetruck.cluster.machine.operations import (
     ForgetResource,
     KeepChronicles,
     KeepCleanup,
+    KeepTarget,
     NameIncarnation,
     NoteDigest,
     NoteRefusal,
@@ -104,6 +105,7 @@ WEIGHTS = {
     "report": 16,
     "postpone": 5,
     "keep_cleanup": 6,
+    "keep_target": 3,
     "hold": 2,
     "note_refusal": 2,
     "delete_namespace": 1,
@@ -356,6 +358,14 @@ class Walker:
         asked = self.claim()
         whole = self.rng.random() < 0.2
         return KeepCleanup(asked.namespace, asked.resource, asked.generation, asked.revision, whole, "confirmed")
+
+    def keep_target(self) -> Operation:
+        namespace, name, seen = self.some_resource(*ResourceState)
+        target = self.rng.choice(TARGETS)
+        cleanup = CleanupSpec("file", (("path", target),), f"file:/{target}")
+        if seen is not None and seen.cleanup is not None and self.rng.random() < 0.6:
+            return KeepTarget(self.at_ms, namespace, "ann", name, seen.cleanup, seen.generation)
+        return KeepTarget(self.at_ms, namespace, "ann", f"/{target}", cleanup, is_destination=self.rng.random() < 0.5)
 
     def hold(self) -> Operation:
         namespace, name, _ = self.some_resource(*ResourceState)

@@ -1,0 +1,52 @@
+"""`KeepTarget`: keeps a target without a lease, whether or not a resource owns it. It is never temporary on the way.
+
+Invariants:
+- An owner is kept whole, as by a release with `keep_resource`, and only if the receiving node has seen that owner.
+- No keep appears within the target of an owner: see `keeps`.
+- Each keep draws a token, by which its caller can later ask whether a restore has lost it.
+"""
+
+from garbagetruck.cluster.machine import endings, keeps, resources, stores
+from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, LeaseEnds, Resource
+from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget
+from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, TargetKept
+from garbagetruck.cluster.machine.standings import ownership
+from garbagetruck.cluster.machine.state import State
+
+
+def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
+    target = operation.cleanup.target
+    found = ownership(state, target)
+    owner = found.owner
+    if owner is not None and found.is_going:
+        return resources.being_cleaned(state, owner)
+    if owner is not None and owner.generation == operation.generation and not found.is_part:
+        return TargetKept(_keep_owner(state, operation, owner))
+    is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
+    is_contested = found.contains_owned and operation.is_destination
+    obstacle = resources.may_own(state, target)
+    if obstacle and (found.is_going or is_contested or (owner is not None and not is_safe)):
+        return obstacle
+    if obstacle is None or found.contains_owned:
+        keeps.remember_target(state, operation.namespace, operation.name, target)
+        stores.note_use(state, (operation.cleanup,))
+    return TargetKept(state.next_token())
+
+
+def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
+    """A lease begins and ends within this operation, so the rules of a release with `keep_resource` apply."""
+    token, holder = state.next_token(), operation.holder
+    lease = Lease("", *owner.key, holder, token, 0, 0, "", state.clock_ms, ())
+    resources.attach(state, AcquireLease(operation.entered_ms, owner.namespace, "", "", owner.name, holder, 0), lease)
+    resources.detach(state, lease, LeaseEnds(holder), endings.RELEASED, keep=True)
+    return token
+
+
+def backup_lacked(state: State, token: int, lease: LeaseView | None) -> bool:
+    """Whether a restore has lost a keep. `token`: its own, or that of its `lease`, which the state may not know."""
+    later = (each for each in state.restores.values() if each.incarnation > token >> TOKEN_COUNTER_BITS)
+    if (restore := next(later, None)) is None:
+        return False
+    if lease is None:
+        return token > restore.last_token
+    return lease.end_reason != EndReason.KEPT.value or lease.ended_ms >= restore.clock_ms
