@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import printable, without_tickets
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class GarbageTruckError(Exception):
         retry_after_s: float | None = None,
         violations: tuple[FieldViolation, ...] = (),
     ) -> None:
-        self.message = printable(message)
+        self.message = printable(without_tickets(message))
         """One sentence for people, with unprintable characters escaped. `metadata` has the true values."""
         super().__init__(self.message)
         self.reason = reason
@@ -279,7 +279,7 @@ class Unauthenticated(Refused):
 
 def invalid(field: str, problem: str) -> InvalidArgument:
     """Build the error for an argument that the client cannot send."""
-    message = f"{field}: {problem}" if field else problem
+    message = without_tickets(f"{field}: {problem}" if field else problem)
     return InvalidArgument(message, violations=(FieldViolation(field, message),))
 
 

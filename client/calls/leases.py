@@ -636,7 +636,7 @@ def batches(requests: Sequence[LeaseRequest]) -> Iterator[tuple[int, list[lease_
 
 
 def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
-    return _item(
+    item = _item(
         at,
         asked.ttl,
         asked.cleanup,
@@ -653,6 +653,9 @@ def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
         lost_generation=asked.lost_generation,
         ticket=asked.ticket,
     )
+    if asked.root is not None:
+        item.root.path, item.root.id, item.root.machine = asked.root
+    return item
 
 
 def _item(

@@ -133,6 +133,8 @@ class LeaseRequest:
     """After a restore: the `Lease.generation` of the lease that the cluster has lost."""
     ticket: str = field(default="", repr=False)
     """A ticket for this resource, which stands in for the grant's `resources`."""
+    root: tuple[str, str, str] | None = field(default=None, repr=False)
+    """For the first acquire of a temporary thing: the path, id and machine of the root in which it will be made."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -197,7 +197,7 @@ def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_la
     It has `existing` after an expiry, so that an older node, which ignores `generation`, creates no resource. It lacks
     `existing` after a restore, which may have lost the resource, too, or the keep of its target.
     """
-    asked = replace(asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0)
+    asked = replace(asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None)
     if isinstance(end, LeaseNotFound) and is_later:
         cleanup = None if lease.kept or lease.contains_kept else asked.cleanup
         return replace(asked, existing=False, cleanup=cleanup, lost_generation=lease.generation)

@@ -75,6 +75,8 @@ class Registration:
         self.stream = Stream(caller, state)
         self.owed: list[Callable[[float], Awaitable[None]]] = []
         """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
+        self.on_restore: Callable[[], None] = lambda: None
+        """Called once a restored cluster has the session's leases again."""
         self._recovery = self._recovery_into("")
         self._complete_in = ("", UNKNOWN_INCARNATION)
         """The session id and the incarnation that last had every lease."""
@@ -144,6 +146,7 @@ class Registration:
                     continue
                 if incarnation.follows(self._complete_in[1]):
                     await self._repeat_releases()
+                    self.on_restore()
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
             self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
             self.stream.follow(self.session_id)
@@ -260,8 +263,9 @@ class Registration:
                 await self._release(self._unused(renewal.header.clock_ms), within_s)
                 await leaked.release(within_s)
                 while self.owed:
-                    await self.owed[0](within_s)
-                    del self.owed[0]
+                    self.owed.append(call := self.owed.pop(0))  # one that keeps failing lets the others go first
+                    await call(within_s)
+                    self.owed.remove(call)
 
     @contextmanager
     def _changing(self) -> Iterator[None]:

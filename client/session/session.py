@@ -41,7 +41,19 @@ REPEATED = (*NO_ANSWER, Unauthenticated, PermissionDenied, asyncio.CancelledErro
 logger = logger_of("session")
 
 
-@hiding("abandon", "beat_now", "block", "crash", "is_beating", "is_idle", "is_keeping", "note_ticket", "owe", "skip")
+@hiding(
+    "abandon",
+    "beat_now",
+    "block",
+    "crash",
+    "is_beating",
+    "is_idle",
+    "is_keeping",
+    "note_ticket",
+    "on_restore",
+    "owe",
+    "skip",
+)
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
 
@@ -197,6 +209,9 @@ class Session(Openable):
         """Have heartbeats repeat a call until it succeeds. It takes its timeout."""
         self._registration.owed.append(call)
         self._state.hurry()
+
+    def on_restore(self, call: Callable[[], None]) -> None:
+        self._registration.on_restore = call
 
     @property
     def is_idle(self) -> bool:

@@ -1,6 +1,7 @@
 """`temp_dir`, `temp_file`, `use` and `take_over`: leases for programs that know only paths and URLs.
 
 The nodes decide what to lease (`leasing`). `places` looks at this machine's folders, and `blocks` puts both together.
+`keep_as` has the steps of that method, and `results` its work on the disk.
 """
 
 from abc import ABC, abstractmethod
@@ -22,8 +23,8 @@ class TemporaryCalls(ShortTracebacks, ABC):
         self,
         dir: Location | None = None,  # noqa: A002 - as in `tempfile`
         *,
-        prefix: str = "",
-        suffix: str = "",
+        prefix: str | None = "",
+        suffix: str | None = "",
         mode: int | None = None,
         grace: Duration | None = None,
         ttl: Duration = TTL_S_DEFAULT,
@@ -46,8 +47,8 @@ class TemporaryCalls(ShortTracebacks, ABC):
         self,
         dir: Location | None = None,  # noqa: A002 - as in `tempfile`
         *,
-        prefix: str = "",
-        suffix: str = "",
+        prefix: str | None = "",
+        suffix: str | None = "",
         mode: int | None = None,
         grace: Duration | None = None,
         ttl: Duration = TTL_S_DEFAULT,

@@ -2,7 +2,7 @@
 
 - A new thing is leased before it is made, and is made only where it can be cleaned.
 - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
-- A ticket ends only with a block that completed, and before that block's lease.
+- A ticket ends only with a block that completed, or at the program's word, and before that block's lease.
 
 Each step is written once, as a coroutine. Under `with`, it blocks in place of waiting, and so never suspends.
 """
@@ -12,8 +12,8 @@ import base64
 import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,39 +22,45 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, cast
 
 from typing_extensions import override
 
-from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
+from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME, TICKET_PREFIX
 from garbagetruck.client.connection.caller import seconds
 from garbagetruck.client.connection.portal import CANNOT_WAIT
 from garbagetruck.client.connection.process import is_forked, may_wait
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
+    FeatureNotBuilt,
     GarbageTruckError,
     Gone,
     InvalidArgument,
     LeaseEnded,
+    LeaseLost,
     LeaseNotFound,
     PermissionDenied,
+    Refused,
     ResourceBeingCleaned,
     ResourceNotFound,
     TargetOverlaps,
+    Unavailable,
     invalid,
 )
 from garbagetruck.client.lease import Lease
-from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import Block
-from garbagetruck.client.temporary import places
-from garbagetruck.client.temporary.leasing import Leasing
+from garbagetruck.client.temporary import places, results
+from garbagetruck.client.temporary.keep_as import KeepAs
+from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
-from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
+from garbagetruck.v1.temporary_pb2 import FindOwnerResponse, Place
 
 T = TypeVar("T")
 
 LOOK_UPS_MAX = 3
 """How often `use` looks for the owner, if that changes between the look and the acquire."""
 MODE_MAX = 0o7777
+TAKE_BACK_S = 1.0
+"""How long the end of a block waits to take back a ticket that nobody got. Heartbeats go on trying."""
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own hand_over"
@@ -64,8 +70,6 @@ FORKED_IN_BLOCK = (
     "The parent's block covers it, so write below that block's path. For blocks of its own, start it outside of any "
     'block, or with multiprocessing.get_context("spawn")'
 )
-
-logger = logger_of("temporary")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +82,7 @@ class Terms:
 
 
 class AsyncTemporary(Protocol):
-    """How `async with` sees a `Temporary`: `keep` and `hand_over` are awaited."""
+    """How `async with` sees a `Temporary`: its methods are awaited."""
 
     path: Path
     bucket: str
@@ -88,7 +92,9 @@ class AsyncTemporary(Protocol):
     def __fspath__(self) -> str: ...
     def __truediv__(self, name: str | os.PathLike[str]) -> Path: ...
     async def keep(self, *, timeout: float | None = None) -> None: ...
+    async def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None: ...
     async def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str: ...
+    async def end_ticket(self) -> None: ...
 
 
 class Temporary(ShortTracebacks, ABC):
@@ -105,10 +111,14 @@ class Temporary(ShortTracebacks, ABC):
         self._terms = terms
         self._place: Place | None = None
         self._block: Block | None = None
+        self._blocks_on_the_way: list[Block] = []
+        """Those of the folders with a link that leads to the thing."""
         self._ticket = ""
-        self._owed_tickets = 0
-        self._is_part = self._ends_ticket = False
-        self._is_async = self._is_open = self._is_kept = self._owes_keep = False
+        self._unawaited: list[str] = []
+        """The methods that were called under `async with`, and have not begun."""
+        self._renamed_to: Path | None = None
+        self._is_part = self._ends_ticket = self._has_handed_over = self._owes_take_back = False
+        self._is_async = self._is_open = self._is_kept = False
 
     @property
     def path(self) -> Path:
@@ -116,7 +126,7 @@ class Temporary(ShortTracebacks, ABC):
         place = self._entered_place()
         if places.is_in_bucket(place):
             raise TypeError(f"{self} is in a bucket, and has no path; use its `bucket` and `key`")
-        return Path(place.root, place.path)
+        return places.path_of(place)
 
     @property
     def bucket(self) -> str:
@@ -130,7 +140,10 @@ class Temporary(ShortTracebacks, ABC):
     @property
     def lease(self) -> Lease | None:
         """The block's lease, with `lost` and `fencing_token`. None for a permanent thing."""
-        return self._block.lease if self._block else None
+        return blocks[-1].lease if (blocks := self._blocks()) else None
+
+    def _blocks(self) -> list[Block]:
+        return [*self._blocks_on_the_way, self._block] if self._block else self._blocks_on_the_way
 
     def __fspath__(self) -> str:
         return str(self.path)
@@ -165,52 +178,174 @@ class Temporary(ShortTracebacks, ABC):
             raise TypeError(f"{self} is in no bucket; use its `path`")
         return place
 
-    # -- Keeping and handing over --------------------------------------------------------------------------------------
+    # -- Keeping -------------------------------------------------------------------------------------------------------
 
     def keep(self, *, timeout: float | None = None) -> None:
         """Make it permanent, whatever the block does afterwards. This waits through any outage, or for `timeout`.
 
-        Raises `InvalidArgument` for a part of a leased folder, and `LeaseLost` if it may have been deleted.
+        Raises `InvalidArgument` for a part of a leased folder, and where no keep can be recorded although it may lie in
+        a root. Raises `LeaseLost` if it may have been deleted.
         """
-        self._require_open("keep")
-        if self._is_part:
-            raise invalid("keep", f"{self} is a part of a leased folder; keep that, or copy this into a temp_file")
-        self._owes_keep = True
-        return cast("None", self._call(partial(self._keep, timeout)))
+        self._require_thing("keep")
+        if self._is_part and not self._is_kept:
+            raise invalid("keep", f"{self} is a part of a leased folder; keep that, or use keep_as")
+        return cast("None", self._call("keep", partial(self._keep_and_look, timeout)))
+
+    async def _keep_and_look(self, timeout: float | None) -> None:
+        await self._run(self._keep(timeout))
+        if self._block is None and places.is_missing(self._entered_place()):  # nothing protected it until now
+            raise Gone(f"{self} was removed before it was kept", reason="GONE")
 
     async def _keep(self, timeout: float | None) -> None:
-        self._owes_keep = False
-        if (lease := self.lease) is None or self._is_kept:
+        if self._is_kept:
             return
+        place = self._entered_place()
+        if self._block is not None:
+            await self._keep_by_lease(self._block.lease, timeout)
+            self._leasing.note_keep(place, self._ticket, self._block.lease.fencing_token, self._block.lease.id)
+        elif place.root or place.mount:
+            try:
+                await self._leasing.keep(place, self._ticket, timeout)
+            except FeatureNotBuilt:  # such a node admits a ticket, or a drawn name, without an owner only if it is kept
+                if not self._ticket and not DRAWN_NAME.search(place.path):
+                    raise
+        self._is_kept = True
+
+    async def _keep_by_lease(self, lease: Lease, timeout: float | None) -> None:
         if not lease.lost.is_set():
             with suppress(LeaseEnded, LeaseNotFound):
-                await self._session.release(lease, keep_resource=True, timeout=timeout)
-                self._is_kept = True
-                return
+                return await self._session.release(lease, keep_resource=True, timeout=timeout)
         raise lease.loss()
 
-    def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str:
-        """Return a new ticket, which protects it for `ttl`, up to 30 days, or until a `take_over` block completes.
+    def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
+        """Make it permanent under this name, and replace the file there atomically and durably.
 
-        Pass the ticket on as you would a password. Raises `LeaseLost` if the thing may have been deleted.
+        It is renamed if this block alone holds it. Otherwise a file is copied, and a folder is refused. Without `mode`
+        the result has the replaced file's mode, or the umask's. This waits through any outage, or for `timeout`.
+
+        Raises `TargetInUse`, `TargetOverlaps` or `ResourceBeingCleaned` if a cleanup would delete `path`,
+        `InvalidArgument` for a bucket or another mount, `FileExistsError` if the name of a folder is taken, and
+        `LeaseLost` if the thing may have been deleted.
         """
-        self._require_open("hand_over")
-        ttl_ms = milliseconds(ttl, "ttl")
-        self._owed_tickets += 1
-        return cast("str", self._call(partial(self._hand_over, ttl_ms, timeout)))
+        self._require_open("keep_as")
+        _check_mode(mode)
+        typed = places.as_typed(path, "path")
+        if places.is_in_bucket(self._entered_place()) or typed.startswith(BUCKET_SCHEME):
+            remedy = "copy it to its key with your own client, or keep() it where it is"
+            raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
+        if os.fsdecode(path).endswith(("/", os.sep)) and not self.path.is_dir() and self._renamed_to is None:
+            raise invalid("path", f"{typed}/ names a folder; give the name of the file, too")
+        return cast("None", self._call("keep_as", partial(self._keep_as, Path(typed), mode, timeout)))
+
+    async def _keep_as(self, typed: Path, mode: int | None, timeout: float | None) -> None:
+        destination = places.place_of_name(typed)
+        if self._renamed_to == places.path_of(destination):
+            return
+        self._require_thing("keep_as")
+        named = places.spelled_like(destination, typed)
+        await KeepAs(
+            source=self._entered_place(),
+            destination=destination,
+            mode=mode,
+            record_keep=lambda: self._run(self._leasing.keep(named, "", timeout, is_destination=True)),
+            is_alone=partial(self._is_alone, timeout),
+            require_lease=partial(self._require_lease, "keep_as"),
+            temp_file=self._temp_file,
+            on_disk=self._on_disk,
+            note_rename=partial(setattr, self, "_renamed_to", places.path_of(destination)),
+        ).run()
+
+    async def _is_alone(self, timeout: float | None) -> bool:
+        self._require_lease("keep_as")
+        if self._block is None or self._ticket or self._has_handed_over or self._is_kept:
+            return False
+        ask = partial(self._leasing.find_owner, self._entered_place(), "", timeout)
+        found = await self._run(self._leasing.patiently(ask, timeout))
+        return (found.generation, found.claimants, found.is_kept) == (self._block.lease.generation, 1, False)
+
+    @asynccontextmanager
+    async def _temp_file(self, folder: str | None) -> AsyncIterator[Path]:
+        terms = Terms(None, self._terms.ttl, self._terms.labels)
+        file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
+        await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
+        try:
+            yield file.path
+        finally:
+            with suppress(GarbageTruckError):  # a file that got its name does not depend on that lease any more
+                await file._exit(None)  # noqa: SLF001
+
+    # -- Tickets -------------------------------------------------------------------------------------------------------
+
+    def hand_over(self, ttl: Duration, *, timeout: float | None = None) -> str:
+        """Return a new ticket, which protects it for `ttl`, up to 30 days, or until the ticket is ended.
+
+        Pass the ticket on as you would a password. Raises `LeaseLost` if the thing may have been deleted. If it raises
+        or is cancelled, the ticket that it may have made is ended, so just call it again.
+        """
+        self._require_thing("hand_over")
+        return cast("str", self._call("hand_over", partial(self._hand_over, milliseconds(ttl, "ttl"), timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
-        self._owed_tickets -= 1
-        make = partial(self._leasing.hand_over, self._entered_place(), self._ticket, ttl_ms=ttl_ms, timeout=timeout)
-        if (lease := self.lease) is None or self._is_kept:
-            return await make(0)
-        if not lease.lost.is_set():
-            with suppress(Gone, ResourceNotFound, ResourceBeingCleaned):
-                return await make(lease.generation)
-            await self._session.beat_now(self._leasing.caller.within_s(timeout))  # a restore may have lost the lease
-        if lease.lost.is_set():
-            raise lease.loss()
-        return await make(lease.generation)
+        lease = None if self._block is None or self._is_kept else self._block.lease
+        asked = self._leasing.ticket_request(
+            self._entered_place(), self._ticket, lease.generation if lease else 0, ttl_ms
+        )
+        self._has_handed_over = True
+        try:
+            return await self._run(self._make_ticket(lease, asked, timeout))
+        except (Refused, Unavailable, LeaseLost):
+            raise
+        except BaseException:
+            if self._block is not None:  # the ticket of a permanent thing may just expire
+                self._owes_take_back = True
+                self._session.owe(partial(self._leasing.take_back, asked))
+            raise
+
+    async def _make_ticket(self, lease: Lease | None, asked: dict[str, Any], timeout: float | None) -> str:
+        if lease is not None:
+            if not lease.lost.is_set():
+                with suppress(Gone, ResourceNotFound, ResourceBeingCleaned):
+                    return await self._leasing.hand_over(asked, timeout)
+                await self._session.beat_now(
+                    self._leasing.caller.within_s(timeout)
+                )  # a restore may have lost the lease
+            if lease.lost.is_set():
+                raise lease.loss()
+            asked["generation"] = lease.generation
+        return await self._leasing.hand_over(asked, timeout)
+
+    def end_ticket(self) -> None:
+        """End the ticket by which this block was entered. The block protects the thing until it ends.
+
+        Call it once the work is recorded. If the cluster does not answer, the ticket is ended later, or expires.
+        Raises `LeaseLost` if the thing may have been deleted.
+        """
+        self._require_open("end_ticket")
+        if not self._ticket:
+            raise invalid("end_ticket", f"{self} was not entered by a ticket; write `with garbagetruck.use(ticket)`")
+        return cast("None", self._call("end_ticket", self._end_ticket_now))
+
+    async def _end_ticket_now(self) -> None:
+        if not self._is_open:  # the end of the block has decided
+            return
+        self._require_lease("end_ticket")
+        self._require_awaited()
+        self._ends_ticket = False
+        await self._run(self._end_ticket())
+
+    async def _end_ticket(self) -> None:
+        """The block has done its work, so a failure here is not its own."""
+        end = partial(self._leasing.end_ticket, self._ticket)
+        try:
+            await end()
+        except (GarbageTruckError, asyncio.CancelledError) as failure:
+            if self._block is not None:  # the ticket of a permanent thing may just expire
+                logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
+                self._session.owe(end)
+            if isinstance(failure, asyncio.CancelledError):
+                raise
+
+    # -- What the methods share ----------------------------------------------------------------------------------------
 
     def _require_open(self, method: str) -> None:
         if not self._is_open:
@@ -218,14 +353,45 @@ class Temporary(ShortTracebacks, ABC):
         if is_forked():
             raise RuntimeError(FORKED_IN_BLOCK)
 
-    def _call(self, work: Callable[[], Awaitable[T]]) -> T | Awaitable[T]:
-        """Under `async with` the caller awaits it, unless it is on a thread without a loop."""
-        connection = self._leasing.caller.connection
+    def _require_thing(self, method: str) -> None:
+        self._require_open(method)
+        if self._renamed_to is not None:
+            raise invalid(
+                method, f"keep_as has renamed {self}; write `with garbagetruck.use({str(self._renamed_to)!r})`"
+            )
+
+    def _require_lease(self, method: str) -> None:
+        self._require_open(method)
+        if self._block is not None and self._block.lease.lost.is_set():
+            raise self._block.lease.loss()
+
+    def _require_awaited(self) -> None:
+        for method in {"hand_over", "keep_as"}.intersection(self._unawaited):
+            raise RuntimeError(f"{method}() was not awaited, so nothing protects {self}; write `await` before it")
+
+    def _is_awaited(self) -> bool:
+        """Under `async with` the methods are awaited, except on a thread without a loop."""
+        return self._is_async and _has_loop()
+
+    def _call(self, method: str, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
+        if not self._is_awaited():
+            return _finish(steps())
+        self._unawaited.append(method)
 
         async def call() -> T:
-            return await connection.run(work())
+            self._unawaited.remove(method)
+            return await steps()
 
-        return call() if self._is_async and _has_loop() else connection.run_blocking(work())
+        return call()
+
+    async def _run(self, work: Awaitable[T]) -> T:
+        """Do something on the client's thread."""
+        connection = self._leasing.caller.connection
+        return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
+
+    async def _on_disk(self, work: Callable[..., T], *arguments: object) -> T:
+        """Do something that may take long, without stopping the program's loop."""
+        return await asyncio.to_thread(work, *arguments) if self._is_awaited() else work(*arguments)
 
     # -- The block -----------------------------------------------------------------------------------------------------
 
@@ -256,19 +422,14 @@ class Temporary(ShortTracebacks, ABC):
         try:
             self._place, self._is_open = await self._begin(), True
         except BaseException:
-            if self._block is not None:
-                self._block.abandon()
+            for block in self._blocks():
+                block.abandon()
             self._leasing.blocks.discard(self)
             raise
 
     @abstractmethod
     async def _begin(self) -> Place:
         """Protect the thing, and return where it is."""
-
-    async def _run(self, work: Awaitable[T]) -> T:
-        """Do something on the client's thread."""
-        connection = self._leasing.caller.connection
-        return await connection.run(work) if self._is_async else connection.run_blocking(work)
 
     async def _acquire(self, resource: str, **fields: Any) -> None:
         def note(session: Session, block: Block) -> None:
@@ -282,8 +443,8 @@ class Temporary(ShortTracebacks, ABC):
         connection = self._leasing.caller.connection
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
-            if was_open and self._block is not None:
-                await self._block.__aexit__(None, error, None)  # it sends nothing, and reports the loss
+            if was_open:
+                await _leave_all(self._blocks(), error)  # it sends nothing, and reports the loss
         elif not self._is_async:
             connection.leave_blocking(self._leave, error)
         elif not await connection.sends_exit(self._leave, error):
@@ -291,30 +452,32 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _leave(self, error: BaseException | None) -> None:
         try:
-            if self._owes_keep:  # the program called `keep`, and forgot to await it
+            if "keep" in self._unawaited:
                 await self._keep(None)
-            if self._owed_tickets and error is None:
-                raise RuntimeError(f"hand_over() was not awaited, so nothing protects {self}; write `await` before it")
-            if self._ends_ticket and error is None and not (self.lease and self.lease.lost.is_set()):
-                await self._end_ticket()
+            if error is None:
+                self._require_awaited()
+                ends_ticket = self._ends_ticket or "end_ticket" in self._unawaited
+                if ends_ticket and not (self.lease and self.lease.lost.is_set()):
+                    await self._end_ticket()
+            if self._owes_take_back:  # the program may end before the next heartbeat
+                with suppress(GarbageTruckError):
+                    await self._session.beat_now(TAKE_BACK_S)
         finally:
             try:
-                if self._block is not None:
-                    await self._block.__aexit__(None, error, None)
+                await _leave_all(self._blocks(), error)
+            except LeaseLost:
+                if self._renamed_to is None or self._is_part:
+                    raise
             finally:
                 self._leasing.blocks.discard(self)
 
-    async def _end_ticket(self) -> None:
-        """The block has done its work, so a failure here is not its own."""
-        end = partial(self._leasing.end_ticket, self._ticket)
+
+async def _leave_all(blocks: list[Block], error: BaseException | None) -> None:
+    if blocks:
         try:
-            await end()
-        except (GarbageTruckError, asyncio.CancelledError) as failure:
-            if self._block is not None:  # the ticket of a permanent thing may just expire
-                logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
-                self._session.owe(end)
-            if isinstance(failure, asyncio.CancelledError):
-                raise
+            await blocks[-1].__aexit__(None, error, None)
+        finally:
+            await _leave_all(blocks[:-1], error)
 
 
 class New(Temporary):
@@ -326,42 +489,46 @@ class New(Temporary):
         terms: Terms,
         folder: Location | None,
         *,
-        prefix: str,
-        suffix: str,
+        prefix: str | None,
+        suffix: str | None,
         mode: int | None,
         is_folder: bool,
     ) -> None:
         super().__init__(borrow, terms)
-        _check_arguments(prefix, suffix, mode)
+        _check_mode(mode)
         self._folder = (os.environ.get("GARBAGETRUCK_DIR") or None) if folder is None else folder
-        self._affixes, self._mode, self._is_folder = (prefix, suffix), mode, is_folder
+        self._affixes = (_affix("prefix", prefix), _affix("suffix", suffix))
+        self._mode, self._is_folder = mode, is_folder
 
     @override
     async def _begin(self) -> Place:
         location = "" if self._folder is None else places.resolved(self._folder, "dir")
-        if (known := self._leasing.folders.get((location, self._is_folder))) is not None:
+        key = (location, self._is_folder, hasattr(os, "geteuid") and os.geteuid())
+        if (known := self._leasing.folders.get(key)) is not None and not places.sight_problem(known.found.place):
             with suppress(InvalidArgument, PermissionDenied, TargetOverlaps):  # a new answer may differ, or say why
-                return await self._make(known, places.sight_problem(known.place))
-        self._leasing.folders.pop((location, self._is_folder), None)
+                return await self._make(known)
+        self._leasing.folders.pop(key, None)
         asked = places.place_of(location) if location else None
         found = await self._run(self._leasing.find_folder(asked, for_folders=self._is_folder))
-        made = await self._make(found, places.sight_problem(found.place, asked))
-        self._leasing.remember(location, found, for_folders=self._is_folder)
+        if problem := places.sight_problem(found.place, asked):
+            raise invalid("dir", f"{problem}; your roots are: {found.choices}")
+        made = await self._make(folder := Folder(found, places.owner_of_new_files(found)))
+        self._leasing.remember(key, folder)
         return made
 
-    async def _make(self, folder: FindFolderResponse, problem: str) -> Place:
-        if problem := problem or places.cleaner_problem(folder, for_folders=self._is_folder):
-            raise invalid("dir", f"{problem}; your roots are: {folder.choices}")
+    async def _make(self, folder: Folder) -> Place:
+        found = folder.found
+        if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner):
+            raise invalid("dir", f"{problem}; your roots are: {found.choices}")
         drawn = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
-        name = f"gt0{drawn}".join(self._affixes) + ("/" if folder.name_parameter == "prefix" else "")
-        parameters = dict(folder.cleanup.parameters)
-        parameters[folder.name_parameter] += name
-        await self._acquire(folder.resource_prefix + name, cleanup=Cleanup(folder.cleanup.handler, **parameters))
-        place = Place()
-        place.CopyFrom(folder.place)
-        place.path = f"{place.path}/{name}" if place.path else name
+        name = f"gt0{drawn}".join(self._affixes) + ("/" if found.name_parameter == "prefix" else "")
+        parameters, place = dict(found.cleanup.parameters), Place()
+        place.CopyFrom(found.place)
+        place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
+        cleanup = Cleanup(found.cleanup.handler, **parameters)
+        await self._acquire(found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place))
         if not places.is_in_bucket(place):
-            places.create(Path(place.root, place.path), self._mode, is_folder=self._is_folder)
+            places.create(places.path_of(place), self._mode, is_folder=self._is_folder)
         return place
 
 
@@ -372,20 +539,31 @@ class Existing(Temporary):
         self, borrow: Callable[[Temporary], Leasing], terms: Terms, named: object, *, takes_over: bool
     ) -> None:
         super().__init__(borrow, terms)
+        self._location, self._ends_ticket = str(named) if isinstance(named, Temporary) else named, takes_over
         text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
-        if isinstance(text, str) and (takes_over or TICKET.fullmatch(text.strip())):
+        if isinstance(text, str) and (takes_over or _is_ticket(text)):
             self._ticket = text.strip()
         if takes_over and not self._ticket:
             raise invalid("ticket", f"is {named!r}; give the text that hand_over returned")
-        self._location, self._ends_ticket = str(named) if isinstance(named, Temporary) else named, takes_over
 
     @override
     async def _begin(self) -> Place:
-        asked = None if self._ticket else places.place_of(places.resolved(self._location, "path"))
+        if self._ticket:
+            return (await self._protect(None)).place
+        for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
+            await self._protect(passed)
+            self._blocks_on_the_way, self._block = self._blocks(), None
+        found = await self._protect(places.place_of(places.resolved(self._location, "path")))
+        self._is_part |= bool(self._blocks_on_the_way) and self._block is None
+        return found.place
+
+    async def _protect(self, asked: Place | None) -> FindOwnerResponse:
+        """Lease the owner of a place, or of the ticket's thing, if it has one."""
         for looks_left in reversed(range(LOOK_UPS_MAX)):
             was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
             self._is_part, self._block, location = found.is_part, None, places.location_of(found.place)
+            self._is_kept = found.is_kept and found.is_part
             if problem := places.sight_problem(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
@@ -395,16 +573,33 @@ class Existing(Temporary):
                     await self._acquire(found.resource, existing=True, generation=found.generation, ticket=self._ticket)
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
-                return found.place
-        raise AssertionError("the last look raises or returns")
+                if found.doubt:
+                    self._leasing.warn_once(location, found.doubt)
+                return found
+        raise AssertionError("the last attempt always raises or returns")
 
 
-def _check_arguments(prefix: object, suffix: object, mode: object) -> None:
-    for field, text in (("prefix", prefix), ("suffix", suffix)):
-        if not isinstance(text, str) or "/" in text or os.sep in text or CONTROL.search(text):
-            raise invalid(field, f"is {text!r}; give a plain text without slashes, and name folders in `dir`")
-    if mode is not None and not (isinstance(mode, int) and 0 <= mode <= MODE_MAX):
+def _is_ticket(text: str) -> bool:
+    """Also one that is cut short, or has quotes around it. The node then says what is wrong with it."""
+    is_like_one = TICKET_PREFIX in text and "/" not in text and os.sep not in text and not os.path.lexists(text)
+    return is_like_one or bool(TICKET.fullmatch(text.strip()))
+
+
+def _affix(field: str, text: object) -> str:
+    if text is None:  # as in `tempfile`
+        return ""
+    if not isinstance(text, str) or "/" in text or os.sep in text or CONTROL.search(text):
+        raise invalid(field, f"is {text!r}; give a plain text without slashes, and name folders in `dir`")
+    return text
+
+
+def _check_mode(mode: object) -> None:
+    if mode is None:
+        return
+    if not (isinstance(mode, int) and 0 <= mode <= MODE_MAX):
         raise invalid("mode", f"is {mode!r}; give permissions such as 0o640, and open the file yourself")
+    if mode > results.PERMISSIONS and mode & 0o600 != 0o600 and re.fullmatch(r"[0-7]+", str(mode)):  # noqa: PLR2004
+        raise invalid("mode", f"is {mode}, which means {mode:#o}; write 0o{mode}")
 
 
 def _has_loop() -> bool:
@@ -415,8 +610,10 @@ def _has_loop() -> bool:
     return True
 
 
-def _finish(steps: Coroutine[Any, Any, None]) -> None:
+def _finish(steps: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends."""
-    with suppress(StopIteration):
+    try:
         steps.send(None)
-        raise AssertionError("a step of a synchronous block has waited")
+    except StopIteration as end:
+        return cast("T", end.value)
+    raise AssertionError("a step of a synchronous block has waited")

@@ -6,28 +6,34 @@ Coroutines run on the client's thread.
 
 import asyncio
 import socket
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import nullcontext, suppress
 from copy import copy
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.client.calls.leases import Leases
-from garbagetruck.client.connection import Reply
+from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import (
     FeatureNotBuilt,
     GarbageTruckError,
+    MemoryLow,
     Refused,
     SessionEnded,
     SessionLost,
     SessionNotFound,
+    StorageLow,
+    Unauthenticated,
     Unavailable,
 )
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
-from garbagetruck.client.session.holdings import Block, read_failure
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, NO_ANSWER, Block, read_failure
+from garbagetruck.client.session.leaked_leases import RELEASES_REMEMBERED_MAX
 from garbagetruck.client.world import user_at_host
 from garbagetruck.v1.temporary_pb2 import (
     EndTicketRequest,
@@ -36,6 +42,8 @@ from garbagetruck.v1.temporary_pb2 import (
     FindOwnerRequest,
     FindOwnerResponse,
     HandOverRequest,
+    KeepRequest,
+    KeepResponse,
     Place,
 )
 
@@ -48,7 +56,22 @@ IDLE_SESSIONS_MAX = 4
 CLOSE_S_MAX = 1.0
 """How long a fork, or the end of the program, waits to close a session without leases. It would expire anyway."""
 SECRET_BYTES = 16
+UNWANTED_TICKET_MS = 60_000
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
+KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every node; upgrade the cluster"
+REPEATS_AT_ONCE_MAX = 16
+NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
+"""The cluster answers, so waiting may never end."""
+DOUBTS_REMEMBERED_MAX = 1_024
+
+logger = logger_of("temporary")
+
+
+class Folder(NamedTuple):
+    """An answer of `find_folder`, with the owner that this process's new files got there."""
+
+    found: FindFolderResponse
+    owner: int | None
 
 
 class Leasing:
@@ -58,8 +81,11 @@ class Leasing:
         self.caller = caller
         self.blocks: set[object] = set()
         """The open blocks of the process's shared client. Any thread may change it."""
-        self.folders: dict[tuple[str, bool], FindFolderResponse] = {}
-        """The answers of `find_folder`, by location and `for_folders`. Any thread may change it."""
+        self.folders: dict[Hashable, Folder] = {}
+        """Any thread may change it."""
+        self._doubts: set[str] = set()
+        self._keeps: deque[KeepRequest] = deque(maxlen=RELEASES_REMEMBERED_MAX)
+        """The latest keeps, each as the request that repeats it after a restore."""
         self._leases = leases
         self._sessions: dict[float, Session] = {}
         self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
@@ -109,34 +135,118 @@ class Leasing:
         key = (None if place is None else place.SerializeToString(), for_folders)
         return await self._once(key, partial(self._in_turn, call))
 
-    def remember(self, location: str, folder: FindFolderResponse, *, for_folders: bool) -> None:
+    def remember(self, key: Hashable, folder: Folder) -> None:
         if len(self.folders) >= FOLDERS_REMEMBERED_MAX:
             self.folders.clear()
-        self.folders[location, for_folders] = folder
+        self.folders[key] = folder
 
-    async def find_owner(self, place: Place | None, ticket: str) -> FindOwnerResponse:
+    def warn_once(self, location: str, doubt: str) -> None:
+        if doubt not in self._doubts and len(self._doubts) < DOUBTS_REMEMBERED_MAX:
+            self._doubts.add(doubt)
+            logger.warning("`use` protects nothing at %s: %s", location, doubt)
+
+    async def find_owner(self, place: Place | None, ticket: str, timeout: float | None = None) -> FindOwnerResponse:
         return await self._in_turn(
             lambda: self.caller.read(
-                lambda stubs: stubs.temporary.FindOwner, None, FindOwnerRequest, place=place, ticket=ticket
-            )
-        )
-
-    async def hand_over(self, place: Place, ticket: str, generation: int, ttl_ms: int, timeout: float | None) -> str:
-        """`ticket`: the one by which the caller has the thing, if any."""
-        answer = await self._in_turn(
-            lambda: self.caller.mutate(
-                lambda stubs: stubs.temporary.HandOver,
-                timeout,
-                HandOverRequest,
-                place=None if ticket else place,
-                ticket=ticket,
-                generation=generation,
-                secret=self.caller.world.new_secret(SECRET_BYTES),
-                ttl_ms=ttl_ms,
+                lambda stubs: stubs.temporary.FindOwner, timeout, FindOwnerRequest, place=place, ticket=ticket
             ),
             timeout,
         )
+
+    # -- Keeps ---------------------------------------------------------------------------------------------------------
+
+    async def patiently(self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
+        """Without a `timeout`, repeat a call through any outage."""
+        backoff = CallBackoff(self.caller.world.random)
+        while True:
+            try:
+                return await call()
+            except NO_ANSWER as error:
+                if timeout is not None or error.reason in NO_OUTAGE or not self.caller.connection.is_open:
+                    raise
+                await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
+
+    async def keep(self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False) -> Place:
+        """Keep a thing without a lease. Returns its place as the nodes spell it."""
+        request = KeepRequest(place=None if ticket else place, ticket=ticket, is_destination=is_destination)
+        try:
+            answer = await self.patiently(partial(self._send_keep, request, timeout), timeout)
+        except FeatureNotBuilt as error:
+            raise FeatureNotBuilt(KEEP_TOO_OLD, reason=error.reason) from None
+        if answer.token:
+            self.note_keep(place, ticket, answer.token)
+        return answer.place
+
+    async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
+        request.holder = await self._holder()
+        fields = {field.name: value for field, value in request.ListFields()}
+        return await self._in_turn(
+            lambda: self.caller.mutate(lambda stubs: stubs.temporary.Keep, timeout, KeepRequest, **fields), timeout
+        )
+
+    def note_keep(self, place: Place, ticket: str, token: int, lease_id: str = "") -> None:
+        """Remember a keep. `token`: its own, or that of the lease whose release it was."""
+        self._keeps.append(KeepRequest(place=place, ticket=ticket, earlier_token=token, earlier_lease_id=lease_id))
+
+    def _owe_keeps(self, session: Session) -> None:
+        """A restore may have lost the latest keeps with their leases, and brought back what made them temporary."""
+        session.owe(partial(self._repeat_keeps, list(self._keeps)))
+
+    async def _repeat_keeps(self, left: list[KeepRequest], timeout: float) -> None:
+        """Go back from the latest, until the backup had a whole batch."""
+        while batch := left[-REPEATS_AT_ONCE_MAX:]:
+            results = await asyncio.gather(
+                *(self._repeat_keep(each, timeout) for each in batch), return_exceptions=True
+            )
+            for failure in (each for each in results if isinstance(each, BaseException)):
+                raise failure
+            del left[-len(batch) if any(results) else 0 :]
+
+    async def _repeat_keep(self, kept: KeepRequest, timeout: float) -> bool:
+        """Whether the backup may have lacked it. If the ticket is lost, too, the thing is named by its place."""
+        problem = ""
+        for dropped in ("place", "ticket") if kept.ticket else ("ticket",):
+            (request := copy(kept)).ClearField(dropped)
+            try:
+                answer = await self._send_keep(request, timeout)
+            except FeatureNotBuilt:
+                return False
+            except Refused as error:
+                problem = error.message
+                continue
+            if answer.token:
+                kept.earlier_token, kept.earlier_lease_id = answer.token, ""
+            return answer.HasField("place")
+        logger.warning("a restore may have lost a keep, which cannot be repeated: %s", problem)
+        return True
+
+    # -- Tickets -------------------------------------------------------------------------------------------------------
+
+    def ticket_request(self, place: Place, ticket: str, generation: int, ttl_ms: int) -> dict[str, Any]:
+        """The fields of a `HandOverRequest`. `ticket`: the one by which the caller has the thing, if any."""
+        named = {"ticket": ticket} if ticket else {"place": place}
+        secret = self.caller.world.new_secret(SECRET_BYTES)
+        return {**named, "generation": generation, "secret": secret, "ttl_ms": ttl_ms}
+
+    async def hand_over(self, fields: dict[str, Any], timeout: float | None) -> str:
+        answer = await self._in_turn(
+            lambda: self.caller.mutate(lambda stubs: stubs.temporary.HandOver, timeout, HandOverRequest, **fields),
+            timeout,
+        )
         return answer.ticket
+
+    async def take_back(self, fields: dict[str, Any], timeout: float) -> None:
+        """End the ticket of a `hand_over` whose answer nobody got.
+
+        The same secret gives the same ticket. So this learns its text, and a first attempt that arrives later is void.
+        """
+        try:
+            ticket = await self.hand_over(fields | {"ttl_ms": min(fields["ttl_ms"], UNWANTED_TICKET_MS)}, timeout)
+        except (StorageLow, MemoryLow, Unauthenticated):
+            raise
+        except Refused:  # there is no such ticket, or it protects nothing any more
+            return
+        await self.end_ticket(ticket, timeout)
 
     async def end_ticket(self, ticket: str, timeout: float | None = None) -> None:
         await self._in_turn(
@@ -171,11 +281,14 @@ class Leasing:
 
     async def _open_session(self, ttl_s: float, ticket: str) -> None:
         await self.close_idle(spared=IDLE_SESSIONS_MAX)
-        usual = await self.caller.default_holder(None)
-        holder = usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
-        session = Session(self.caller, self._leases, holder=holder, ttl=ttl_s, resume=True)
+        session = Session(self.caller, self._leases, holder=await self._holder(), ttl=ttl_s, resume=True)
         session.note_ticket(ticket)
+        session.on_restore(partial(self._owe_keeps, session))
         self._sessions[ttl_s] = await session
+
+    async def _holder(self) -> str:
+        usual = await self.caller.default_holder(None)
+        return usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
 
     async def close_idle(self, spared: int = 0) -> None:
         """Close the sessions without leases, except for the `spared` oldest."""

@@ -3,15 +3,20 @@
 The functions block. They run on the program's thread, so that a hanging disk delays no heartbeat.
 """
 
+import errno
 import os
 import stat
-from collections.abc import Collection
+import tempfile
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from copy import copy
 from importlib import import_module
 from pathlib import Path
 
-from garbagetruck.base.hosts import HOST_FILE
-from garbagetruck.base.roots import BUCKET_SCHEME, HANDLER_FILE, ID_FILE
+from garbagetruck.base import mounts
+from garbagetruck.base.hosts import HOST_FILE, machine_of
+from garbagetruck.base.printing import printable
+from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.errors import invalid
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
@@ -22,10 +27,14 @@ Location = str | os.PathLike[str]
 MARK_BYTES_MAX = 256
 CREATE_TRIES_MAX = 5
 """A handler with `remove_empty_folders` may remove the parent folder just before a thing is made in it."""
+LINKS_MAX = 40
+PROBE_PREFIX = ".garbagetruck-probe-"
+NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
+"""The only errors that say that nothing has this name."""
 
 
-def resolved(location: object, field: str) -> str:
-    """The URL, or the absolute path without symbolic links. Raises `InvalidArgument`."""
+def as_typed(location: object, field: str) -> str:
+    """The URL of an object, or the absolute path with its links. Raises `InvalidArgument`."""
     text = os.fsdecode(location) if isinstance(location, str | bytes | os.PathLike) else ""
     if not text or "\0" in text:
         raise invalid(field, f"is {location!r}; give a path, or a URL such as s3://bucket/tmp/")
@@ -35,42 +44,131 @@ def resolved(location: object, field: str) -> str:
         text = import_module("urllib.request").url2pathname(text.removeprefix("file://"))
     elif "://" in text or text.startswith("s3:/"):  # `Path` drops the second slash
         raise invalid(field, f"{text!r} is neither a path nor a text that begins with s3://; give one of those")
-    return os.path.realpath(Path(text).expanduser() if text.startswith("~/") else text)
+    return str((Path(text).expanduser() if text.startswith("~/") else Path(text)).absolute())
+
+
+def resolved(location: object, field: str) -> str:
+    """The URL, or the absolute path without symbolic links. Raises `InvalidArgument`."""
+    text = as_typed(location, field)
+    return text if text.startswith(BUCKET_SCHEME) else os.path.realpath(text)
 
 
 def place_of(location: str) -> Place:
-    """`location` is `resolved`."""
+    """`location` has no links, except as its last name. A bind mount is followed to where this process sees more."""
     if location.startswith(BUCKET_SCHEME):
         bucket, _, key = location.removeprefix(BUCKET_SCHEME).partition("/")
         return build_message("", Place, root=BUCKET_SCHEME + bucket, path=key)
     path = Path(location)
-    for root in map(str, (path, *path.parents)):
+    place = _below_marks(path)
+    if place.root and mounts.mount_id(Path(place.root)) == mounts.mount_id(path):
+        return place
+    views = mounts.views(path)
+    if found := next((each for each in (_below_marks(other) for other, _ in views[1:]) if each.root), None):
+        return found
+    if views:
+        (widest, mount), own = views[-1], views[0][1]
+        named = own.source if own.folder == "/" else f"{own.source}[{own.folder}]"
+        if DRAWN_NAME.search(f"{named} {widest if len(views) > 1 else ''}") or not (
+            mount.is_whole or mount.point == "/"
+        ):
+            place.mount = printable(named)
+    return place
+
+
+def place_of_name(typed: Path) -> Place:
+    """Where a rename to this path puts a thing. It replaces a link, and does not follow it."""
+    return place_of(os.path.realpath(typed) if typed.name == ".." else str(typed.parent.resolve() / typed.name))
+
+
+def spelled_like(place: Place, typed: Path) -> Place:
+    """The place with its root as the program has typed it, so that a keep is named as the program knows it."""
+    named, root = copy(place), str(typed).removesuffix(f"/{place.path}")
+    if place.root and root != str(typed) and os.path.realpath(root) == place.root:
+        named.root = root
+    return named
+
+
+def _below_marks(path: Path) -> Place:
+    """A link is a thing of its own, also if it leads to a root."""
+    for root in map(str, path.parents if os.path.islink(path) else (path, *path.parents)):  # noqa: PTH114 - never raises
         root_id, host = _mark(root, ID_FILE), _mark(root, HOST_FILE)
         if root_id or host:
             below, handler = "/".join(path.relative_to(root).parts), _mark(root, HANDLER_FILE)
             return build_message("", Place, root=root, path=below, root_id=root_id, host=host, handler=handler)
-    return build_message("", Place, path=location)
+    return build_message("", Place, path=str(path))
 
 
 def _mark(root: str, name: str) -> str:
+    """Empty if there is none, or if the folder is closed to this user. Raises `InvalidArgument` if nobody can tell."""
     try:
         with open(f"{root}/{name}", "rb", buffering=0) as file:  # noqa: PTH123 - each block comes here
             return file.read(MARK_BYTES_MAX).decode(errors="replace").strip()
-    except OSError:
-        return ""
+    except OSError as error:
+        is_closed = isinstance(error, PermissionError) and not os.path.lexists(f"{root}/{name}")
+        if is_closed or error.errno in (*NOT_THERE, errno.ELOOP, errno.EINVAL):
+            return ""
+        problem = f"{root}/{name} says whether that folder is a root, but cannot be read: {error.strerror}"
+        raise invalid("", f"{problem}; mend that, and try again") from error
+
+
+def places_on_the_way(typed: str) -> Iterator[Place]:
+    """What a path needs besides its end, and may be temporary: the links in it, and the folders that `..` leaves."""
+    if typed.startswith(BUCKET_SCHEME):
+        return
+    at, left, links = Path(), list(reversed(Path(typed).parts)), 0
+    while left and links < LINKS_MAX:
+        passed = at if left[-1] == ".." else at / left[-1]
+        if left.pop() == "..":
+            at = at.parent
+            if DRAWN_NAME.search(passed.name):
+                yield place_of(str(passed))
+        elif os.path.islink(passed):  # noqa: PTH114 - never raises
+            left += reversed(passed.readlink().parts)
+            links += 1
+            if (place := place_of(str(passed))).root or DRAWN_NAME.search(f"{place.path} {place.mount}"):
+                yield place
+        else:
+            at = passed
 
 
 def is_in_bucket(place: Place) -> bool:
     return place.root.startswith(BUCKET_SCHEME)
 
 
+def path_of(place: Place) -> Path:
+    return Path(place.root, place.path)
+
+
 def location_of(place: Place) -> str:
-    return f"{place.root}/{place.path}" if is_in_bucket(place) else str(Path(place.root, place.path))
+    return f"{place.root}/{place.path}" if is_in_bucket(place) else str(path_of(place))
 
 
 def is_missing(place: Place) -> bool:
-    """The nodes look into buckets."""
-    return not is_in_bucket(place) and not Path(place.root, place.path).exists()
+    """The nodes look into buckets. Raises `OSError` if nobody can tell."""
+    return not is_in_bucket(place) and not _exists(path_of(place))
+
+
+def _exists(path: Path) -> bool:
+    """`Path.exists` is false after other errors, too."""
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno not in NOT_THERE:
+            raise
+        return False
+    return True
+
+
+def nearest(path: Path) -> Path:
+    """The path, or the nearest folder above it that exists."""
+    return next(filter(_exists, (path, *path.parents)))
+
+
+def seen_root(place: Place) -> tuple[str, str, str] | None:
+    """For `LeaseRequest.root`. Call it after `sight_problem`."""
+    if is_in_bucket(place):
+        return None
+    return place.root, place.root_id or place.host, place.host and machine_of(place.root)
 
 
 def sight_problem(place: Place, asked: Place | None = None) -> str:
@@ -86,28 +184,53 @@ def sight_problem(place: Place, asked: Place | None = None) -> str:
     return ""
 
 
-def cleaner_problem(folder: FindFolderResponse, *, for_folders: bool) -> str:
+def owner_of_new_files(folder: FindFolderResponse) -> int | None:
+    """Some storage assigns an owner of its own choice, so this makes a file without a name. None: it is not known."""
+    place = folder.place
+    if not is_in_bucket(place) and (place.host or folder.cleaner_uid):
+        with (
+            suppress(OSError),
+            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest(path_of(place))) as file,
+        ):
+            return os.fstat(file.fileno()).st_uid
+    return None
+
+
+def cleaner_problem(folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None) -> str:
     """Why a thing that this process makes in the folder could not be deleted; empty if it could."""
     place = folder.place
     if is_in_bucket(place):
         return ""
-    root, wanted = Path(place.root), Path(place.root, place.path)
-    present = next(each for each in (wanted, *wanted.parents) if each == root or each.exists())
-    if present != root and present.stat().st_dev != root.stat().st_dev:
-        return f"{present} is on another file system than its root {root}, and cleanups stay on that one"
+    root, wanted = Path(place.root), path_of(place)
+    present = nearest(wanted) if place.path else root
+    if present != root and (problem := _detour(root, present)):
+        return problem
     if place.host:
         worker = Path(root, HANDLER_FILE).stat()
         uid, gids = worker.st_uid, [worker.st_gid]
     else:
         uid, gids = folder.cleaner_uid, list(folder.cleaner_gids)
-    if not hasattr(os, "geteuid") or uid in (0, os.geteuid()):
+    if not hasattr(os, "geteuid") or uid in (0, owner := os.geteuid() if owner is None else owner):
         return ""
     cleaner = f"user {uid}, who cleans {root},"
     if for_folders:
         remedy = "run this program as that user, or start a `garbagetruck worker --root` as this one"
-        return f"{cleaner} could not delete the private folders of user {os.geteuid()}; {remedy}"
+        return f"{cleaner} could not delete the private folders of user {owner}; {remedy}"
     closed = _closed_folder(root, present, uid, gids, is_new=present != wanted)
     return closed and f"{cleaner} could not delete files in {closed}; share its group, with mode 2770"
+
+
+def _detour(root: Path, folder: Path) -> str:
+    """Why the cleaner, on its way from the root, would not come to this folder."""
+    real = root.resolve() / folder.relative_to(root)
+    if folder.resolve() != real:
+        return f"{folder} leads through a link, and cleanups follow none"
+    if folder.stat().st_dev != root.stat().st_dev:
+        return f"{folder} is on another file system than its root {root}, and cleanups stay on that one"
+    is_mounted = mounts.mount_id(real) != mounts.mount_id(root.resolve())
+    if is_mounted and real not in (each for each, _ in mounts.views(real)[1:]):
+        return f"another folder is mounted at {folder}, which the cleaner of {root} may not see"
+    return ""
 
 
 def _closed_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, is_new: bool) -> str:
@@ -126,25 +249,25 @@ def _closed_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, i
 
 def create(path: Path, mode: int | None, *, is_folder: bool) -> None:
     """Make a new file or folder, and its missing parents. It is private, or has `mode` whatever the umask."""
-    for tries_left in reversed(range(CREATE_TRIES_MAX)):
-        try:
-            if is_folder:
-                path.mkdir(0o700)
-            else:
-                os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-            break
-        except FileNotFoundError:
-            if not tries_left:
-                raise
-            with suppress(FileNotFoundError):
-                _create_like_parent(path.parent)
+    with_parents(path, lambda: path.mkdir(0o700) if is_folder else path.touch(0o600, exist_ok=False), like_root=True)
     if mode is not None:
         path.chmod(mode | (path.stat().st_mode & stat.S_ISGID))
 
 
+def with_parents(path: Path, make: Callable[[], object], *, like_root: bool) -> None:
+    """Call `make`, and again after the missing parents of `path` were made."""
+    for _ in range(CREATE_TRIES_MAX - 1):
+        with suppress(FileNotFoundError):
+            make()
+            return
+        with suppress(FileNotFoundError):
+            _create_like_parent(path.parent) if like_root else path.parent.mkdir(parents=True, exist_ok=True)
+    make()
+
+
 def _create_like_parent(folder: Path) -> None:
     """With the parent's group and mode, so that the same users can write and clean there."""
-    if not folder.parent.exists():
+    if not _exists(folder.parent):
         _create_like_parent(folder.parent)
     parent = folder.parent.stat()
     with suppress(FileExistsError):

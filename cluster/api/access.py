@@ -44,6 +44,7 @@ CHANGES_MAX = 1_000
 NOT_RENEWED = Refused(
     Reason.PERMISSION_DENIED, "no grant may renew a ticket; to keep its thing longer, use `resource hold --for`"
 )
+PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "root", "bucket", "key", "prefix"))
 
 
 async def authorize(call: Call, request: Any) -> None:
@@ -191,8 +192,11 @@ def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
         return call.node.cleanups.complete(handler, {key: parameters[key] for key in parameters})
     except CallError as error:
         sight, unknown = call.rights.sight, error.answer.reason == "UNKNOWN_HANDLER"
-        if (unknown or not sight.handlers) and (ALL not in sight.cleanups or sight.handlers):
-            # The message may list other handlers, or the roots and buckets of a handler that is not the caller's.
+        is_own = handler in sight.handlers and not unknown
+        if (sight.handlers and not is_own) or (
+            ALL not in sight.cleanups and (not is_own or error.field in PLACE_FIELDS)
+        ):
+            # The message may list other handlers, or the roots, buckets and prefixes of other tenants.
             problem = "is not registered" if unknown else "does not accept it"
             error.message = f"{error.field or 'cleanup'}: the handler {handler!r} {problem}; ask the operator"
         raise

@@ -129,6 +129,8 @@ class Backend:
     batches: BatchRoom = field(default_factory=BatchRoom)
     session_streams: set["Call"] = field(default_factory=set, init=False)
     """The calls of `AttachSession`. They have their own limit, and a node that stops does not wait for them."""
+    worker_machines: dict[str, tuple[float, set[str]]] = field(default_factory=dict, init=False)
+    """By host: when the leader was asked for the roots of its workers, and the answer."""
     feed: EventFeed = field(init=False)
     signs: SignsOfLife = field(init=False)
 

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from grpc import StatusCode
 
+from garbagetruck.base.printing import without_tickets
 from garbagetruck.cluster.errors import (
     Draining,
     FeatureNotEnabled,
@@ -183,9 +184,9 @@ class CallError(Exception):
         metadata: tuple[tuple[str, str], ...] = (),
     ) -> None:
         """`field` is the request's field at fault. `retry_after_ms` is `NO_RETRY` if no delay is known."""
-        super().__init__(message)
+        self.message = without_tickets(message)
+        super().__init__(self.message)
         self.answer = answer
-        self.message = message
         self.field = field
         self.retry_after_ms = retry_after_ms
         self.metadata = metadata

@@ -56,7 +56,6 @@ RESPONSE_BYTES_MAX = 4 * 1024 * 1024 - 1_024
 """What a client with gRPC's defaults receives, less the header. Without labels, a thousand results always fit."""
 NO_ID = "-"
 """Stands in for a denied id, so that the others keep their positions. No lease or session has it."""
-PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "root", "bucket", "key", "prefix"))
 USE_SESSION = "use a session of this holder"
 
 
@@ -94,6 +93,8 @@ async def _catch_up(call: Call, items: Sequence[lease_pb2.AcquireRequest | lease
     await call.catch_up()
     if call.rights.checked and any(each.ticket and not tickets.lease_of(call, each.ticket) for each in items):
         await call.read()  # the ticket may not have reached this node yet
+    for host, machine in {(each.root.id, each.root.machine) for each in items if each.HasField("root")}:
+        await places.ask_for_workers(call, host, machine)
 
 
 async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:
@@ -388,7 +389,7 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[
     try:
         cleanup = next(same, None) or access.completed(call, spec)
     except CallError as error:
-        if error.field in PLACE_FIELDS and (choices := places.choices(call, handler=spec.handler)):
+        if error.field in access.PLACE_FIELDS and (choices := places.choices(call, handler=spec.handler)):
             error.message += f"; you may use: {choices}"
         raise
     if not grant.may_clean(cleanup.target):
@@ -437,6 +438,8 @@ def _checked_acquire(
         cleanup, *later = _cleanups(call, request)
     elif request.HasField("cleanup"):
         cleanup = _cleanup(call, request.cleanup, _recorded(call, request))
+        if request.HasField("root"):
+            places.check_root(call, request.root, cleanup)
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
     features = call.node.machine.features
     asked = AcquireLease(

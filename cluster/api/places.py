@@ -2,22 +2,33 @@
 
 Invariants:
 - A local path belongs to a root of the nodes only by that root's id, as the cluster has recorded it (I16).
+- A new thing is leased only in the root in which its maker sees it, and that the cluster has recorded.
+- A place lies in no root only if the cluster's record agrees. One node may lack a handler.
 - A caller is told only of folders in which its grant may have things deleted.
 """
 
+import asyncio
+import posixpath
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
-from garbagetruck.base.roots import ANY_BUCKET, BUCKET_SCHEME, TemporaryRoot
-from garbagetruck.cluster.api import errors
+from garbagetruck.base.hosts import HOST_FORM
+from garbagetruck.base.roots import ANY_BUCKET, BUCKET_SCHEME, DRAWN_NAME, TemporaryRoot
+from garbagetruck.cluster.api import access, errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.machine.model import CleanupSpec, worker_prefix
-from garbagetruck.v1 import cleanup_spec_pb2, temporary_pb2
+from garbagetruck.cluster.errors import FeatureNotEnabled, Overloaded
+from garbagetruck.cluster.machine.model import ANY_HANDLER, CleanupSpec, StoreRecord, worker_prefix
+from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 
 ANY_NAME = "x"
 """Stands for the name of a thing that is still to be made."""
+BUCKET_TARGETS = "s3:/"
+WORKERS_KNOWN_S = 1.0
+"""How long a node relies on the leader's word that a worker has the root that clients see."""
+HOSTS_KNOWN_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +53,7 @@ class Match:
         return temporary_pb2.Place(root=root.location, path=self.path, root_id=root.id, host=host, handler=self.handler)
 
     def child(self, name: str) -> "Match":
-        return replace(self, path=f"{self.path.removesuffix('/')}/{name}" if self.path else name)
+        return replace(self, path=f"{self.path}/{name}" if self.path else name)
 
     def parameter(self, *, is_folder: bool) -> str:
         """The parameter of a cleanup that has the path."""
@@ -55,8 +66,7 @@ class Match:
     def completed(self, call: Call) -> CleanupSpec:
         """Raises `CallError`."""
         try:
-            parameters = self.cleanup(is_folder=self.path.endswith("/")).parameters
-            return call.node.cleanups.complete(self.handler, dict(parameters))
+            return access.completed(call, self.cleanup(is_folder=self.path.endswith("/")))
         except CallError as error:
             if error.field.startswith("cleanup.parameters"):
                 raise errors.invalid("path", f"{self.location}: {error.message.partition(': ')[2]}") from None
@@ -69,12 +79,7 @@ def matches(call: Call, place: temporary_pb2.Place) -> list[Match]:
         root = TemporaryRoot(location=place.root, parameters={"host": place.host})
         found = [Match(each, root, place.path) for each in call.node.cleanups.per_host_handlers()]
     elif is_in_bucket(place):
-        bucket = {"bucket": place.root.removeprefix(BUCKET_SCHEME)}
-        found = [
-            Match(handler, replace(root, location=place.root, parameters=bucket), place.path)
-            for handler, root in _roots(call)
-            if root.location in (place.root, ANY_BUCKET) and f"{place.path}/".startswith(root.prefix)
-        ]
+        found = list(_in_bucket(call, place.root, place.path))
     else:
         found = [
             Match(handler, replace(root, location=place.root) if place.root == root.real else root, place.path)
@@ -82,20 +87,40 @@ def matches(call: Call, place: temporary_pb2.Place) -> list[Match]:
             if place.root_id and root.id == place.root_id
         ]
     found = [each for each in found if place.handler in ("", each.handler)]
-    if not found and not is_in_bucket(place):
-        _refuse_unknown_root(call, place)
+    if not found:
+        (_refuse_unknown_key if is_in_bucket(place) else _refuse_unknown_root)(call, place)
     return found
+
+
+def _in_bucket(call: Call, location: str, key: str) -> Iterator[Match]:
+    bucket = {"bucket": location.removeprefix(BUCKET_SCHEME)}
+    for handler, root in _roots(call):
+        if root.location in (location, ANY_BUCKET) and f"{key}/".startswith(root.prefix):
+            yield Match(handler, replace(root, location=location, parameters=bucket), key)
 
 
 def _roots(call: Call) -> Iterator[tuple[str, TemporaryRoot]]:
     for handler, root in call.node.cleanups.temporary_roots():
-        row = call.node.machine.stores().get(handler)
-        recorded = next((each.id for each in (row.stores if row else ()) if each.name == root.name), "")
-        yield handler, replace(root, id=recorded or root.id)
+        recorded = _recorded(call, handler, root)
+        yield handler, replace(root, id=recorded.id) if recorded and recorded.id else root
+
+
+def _recorded(call: Call, handler: str, root: TemporaryRoot) -> StoreRecord | None:
+    row = call.node.machine.stores().get(handler)
+    return next((each for each in (row.stores if row else ()) if each.name == root.name), None)
+
+
+def lacking(handler: str) -> CallError:
+    """Clients ask another node after this."""
+    return errors.handler_disabled(handler, "the cluster uses it for this place, but this node is not configured so")
 
 
 def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
     location = location_of(place)
+    for handler, row in call.node.machine.stores().items():
+        is_meant = handler == place.handler or any(each.id and each.id == place.root_id for each in row.stores)
+        if is_meant and not call.node.cleanups.knows(handler):
+            raise lacking(handler)
     if place.host:
         raise refusal(call, f"{place.root} is a worker's root, but the cluster has no handler for it")
     for handler, root in _roots(call):
@@ -108,6 +133,84 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
             )
     if place.root_id:
         raise refusal(call, f"{place.root} is a root of another cluster, or is no root any more")
+
+
+def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
+    """Refuse another spelling of a key in a root, which some stores serve, and a key that the record says is owned."""
+    machine, bucket = call.node.machine, place.root.removeprefix(BUCKET_SCHEME)
+    key = posixpath.normpath(f"/{unquote(place.path)}".replace("\\", "/")).lstrip("/")
+    if key != place.path.removesuffix("/") and any(_in_bucket(call, place.root, key)):
+        problem = f"{location_of(place)} is another spelling of {place.root}/{key} in some stores"
+        raise errors.invalid("path", f"{problem}; write the key plainly, with one slash before it")
+    for handler, row in machine.stores().items():
+        stems = {each.spelling.rpartition("/")[0] for each in row.stores if each.spelling.startswith(BUCKET_TARGETS)}
+        for stem in stems or {BUCKET_TARGETS + handler}:
+            found = machine.ownership(f"{stem}/{bucket}/{quote(key)}")
+            if found.owner is not None or found.is_going or found.contains_owned:
+                raise lacking(handler)
+    if DRAWN_NAME.search(key):
+        require_bucket_known(call, place)
+
+
+def require_bucket_known(call: Call, place: temporary_pb2.Place) -> None:
+    """For a key that matches no handler here. A handler that this node lacks may have its bucket."""
+    if any(root.location == place.root for _, root in _roots(call)):
+        return
+    for handler, row in call.node.machine.stores().items():
+        buckets = {BUCKET_SCHEME + each.name for each in row.stores if each.prefix.startswith(BUCKET_TARGETS)}
+        if (
+            handler != ANY_HANDLER
+            and not call.node.cleanups.knows(handler)
+            and (place.root in buckets or not row.stores)
+        ):
+            raise lacking(handler)
+
+
+def has_local_roots(call: Call) -> bool:
+    on_disks = (not root.location.startswith(BUCKET_SCHEME) for _, root in _roots(call))
+    return any(on_disks) or bool(call.node.cleanups.per_host_handlers())
+
+
+# -- The root of a new thing -------------------------------------------------------------------------------------------
+
+
+def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> None:
+    """Refuse unless the cleanup points into the root that the caller sees. Call `ask_for_workers` first."""
+    if cleanup.host:
+        machines = call.node.worker_machines.get(seen.id, (0.0, set()))[1]
+        # Only one kernel's numbers can be compared: a sandbox has a boot id and inodes of its own.
+        here = {each for each in machines if each.partition(":")[0] == seen.machine.partition(":")[0]}
+        if seen.id != cleanup.host or (here and seen.machine not in here):
+            raise refusal(call, f"{seen.path} is only a copy of the root that its worker cleans now")
+        return
+    parameters = {key: value for key, value in cleanup.parameters if key != "path"}
+    for handler, root in _roots(call):
+        if (handler, root.parameters) == (cleanup.handler, parameters):
+            recorded = _recorded(call, handler, root)
+            if recorded and recorded.id and recorded.place != root.location:
+                raise errors.handler_disabled(handler, f"its root has moved from {recorded.place}, but is not accepted")
+            if seen.id == root.id and seen.path in (root.location, root.real):
+                return
+    raise refusal(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
+
+
+async def ask_for_workers(call: Call, host: str, machine: str) -> None:
+    """Learn from the leader which root the workers of this host have, unless it has just named this `machine`."""
+    known, now_s = call.node.worker_machines, asyncio.get_running_loop().time()
+    asked_s, machines = known.get(host, (0.0, set()))
+    is_fresh = host in known and now_s < asked_s + WORKERS_KNOWN_S
+    if not machine or not HOST_FORM.fullmatch(host) or (is_fresh and (machine in machines or not machines)):
+        return
+    with suppress(FeatureNotEnabled, Overloaded):
+        request = cleanup_pb2.ListHandlersRequest(host=host)
+        answer = await call.node.workers.call(request, call.rights.sight, timeout_s=call.timeout_s)
+        if len(known) >= HOSTS_KNOWN_MAX:
+            known.clear()
+        workers = (each for handler in answer.handlers for each in handler.workers)
+        known[host] = (now_s, {each.machine for each in workers if each.host == host and each.machine})
+
+
+# -- Names and choices -------------------------------------------------------------------------------------------------
 
 
 def is_in_bucket(place: temporary_pb2.Place) -> bool:

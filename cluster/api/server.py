@@ -89,6 +89,7 @@ METHODS: Mapping[str, Row] = {
     "SessionService.ListSessions": (lease.list_sessions, READS),
     "TemporaryService.FindFolder": (temporary.find_folder, LEASES),
     "TemporaryService.FindOwner": (temporary.find_owner, LEASES),
+    "TemporaryService.Keep": (temporary.keep, LEASES),
     "TemporaryService.HandOver": (temporary.hand_over, LEASES),
     "TemporaryService.EndTicket": (temporary.end_ticket, Right((LEASE,), Scope.PART, rated=False)),
     "ResourceService.GetResource": (resource.get_resource, READS),

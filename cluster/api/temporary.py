@@ -1,39 +1,45 @@
-"""TemporaryService: finds what a client has to lease for a path, and makes and ends tickets.
+"""TemporaryService: finds what a client has to lease for a path, keeps things, and makes and ends tickets.
 
 Invariants:
 - Owners are found by target, never by name, in a linearizable read. A thing is called free of owners only if no
   cleanup, however late, can delete it.
-- An answer names no resource that the caller may not lease.
+- An answer names no resource that the caller may not lease, and says whether an untracked object exists only to a
+  caller that may inspect it.
+- A thing is called gone only by the cluster's record or the store's answer. Where neither tells that it is permanent,
+  the answer has a doubt (I17).
 """
 
 import asyncio
-import re
 from contextlib import suppress
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.api import errors, places, tickets
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, Resource
-from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Reason, Refused
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, Resource, Tombstone
+from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget, ReleaseLeases
+from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Reason, Refused, TargetKept
 from garbagetruck.cluster.machine.standings import Ownership
 from garbagetruck.v1 import temporary_pb2
 
-DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
-"""What clients put into the name of each new thing."""
 LOCATION_BYTES_MAX = 700
 """A resource is named after its place, if that leaves room for the thing's own name."""
 PERMANENT = f"{TICKET_HOLDER}/"
 """Begins the name of a resource that exists only to carry a ticket for a permanent thing."""
 OBSERVE_SHARE = 0.5
 """The share of its time that a call may spend on asking a bucket."""
+KEEP_TRIES_MAX = 3
+"""How often a keep looks for the owner, if that changes between the look and the operation."""
+
+Naming = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_pb2.HandOverRequest
+"""The requests that name a thing by its place or a ticket."""
 
 
 # -- New things --------------------------------------------------------------------------------------------------------
@@ -44,7 +50,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     await call.require_namespace()
     machine, for_folders = (await call.read()).machine, request.for_folders
     if request.HasField("place"):
-        request.place.path = request.place.path.removesuffix("/")
+        request.place.path = request.place.path.rstrip("/")
         folder = _choose(call, request.place, for_folders=for_folders)
     else:
         folder = _default(call, for_folders=for_folders)
@@ -128,24 +134,59 @@ class _Thing:
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
     machine, thing = call.node.machine, await _find(call, request)
-    cleanup = thing.cleanup if thing.ownership.owner is None else None
+    cleanup, doubt = thing.cleanup if thing.ownership.owner is None else None, ""
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
-        await _require_in_bucket(call, thing.place, cleanup)
-        thing = await _find(call, request)  # somebody may have leased and written it meanwhile
-    if (owner := thing.ownership.owner) is None:
-        is_restored = machine.cleanups_paused and machine.quarantine_left_ms is not None
-        # Its maker may still come back. A thing that is not named as a temporary one stays usable during the pause.
-        if is_restored and DRAWN_NAME.search(thing.place.path) and not (request.ticket or thing.ownership.is_kept):
-            raise _owner_unknown(thing.place, "the cluster was restored; try again when cleanups are resumed")
-        return temporary_pb2.FindOwnerResponse(place=thing.place)
+        if request.ticket or call.rights.sight.covers("") or call.rights.sight.may_clean(cleanup.target):
+            await _require_in_bucket(call, thing.place, cleanup)
+            thing = await _find(call, request)  # somebody may have leased and written it meanwhile
+        elif not thing.ownership.is_kept:
+            doubt = _without_bucket(call, thing.place)
+    found = thing.ownership
+    if (owner := found.owner) is None:
+        doubt = "" if found.is_kept or request.ticket else doubt or _doubt(call, thing)
+        return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt, is_kept=found.is_kept)
     ticket = tickets.lease_of(call, request.ticket) if request.ticket else None
     return temporary_pb2.FindOwnerResponse(
         place=thing.place,
         resource=owner.name,
         generation=owner.generation,
-        is_part=thing.ownership.is_part,
+        is_part=found.is_part,
         ticket_was_used=ticket is not None and ticket.state is LeaseState.RELEASED,
+        is_kept=found.is_kept or not machine.will_be_cleaned(owner),
+        claimants=machine.claimants(owner),
     )
+
+
+def _doubt(call: Call, thing: _Thing) -> str:
+    """Why a thing without an owner may not be permanent. Raises instead if it is named as a temporary one."""
+    machine, place = call.node.machine, thing.place
+    if machine.cleanups_paused and machine.quarantine_left_ms is not None:  # its maker may still come back
+        if DRAWN_NAME.search(place.path):
+            raise _owner_unknown(place, "the cluster was restored; try again when cleanups are resumed")
+        if thing.cleanup is not None:
+            return "the cluster was restored, and may have lost the lease of its maker"
+    return _hidden_root(call, place)
+
+
+def _hidden_root(call: Call, place: temporary_pb2.Place) -> str:
+    if place.root or not place.mount or not places.has_local_roots(call):
+        return ""
+    return f"this program cannot see whether a root lies above the mount of {place.mount}"
+
+
+def _without_bucket(call: Call, place: temporary_pb2.Place) -> str:
+    """The doubt for a caller that must not learn whether the object exists."""
+    location, grant = places.location_of(place), call.rights.grant
+    record = call.node.machine.resource(call.namespace, location)
+    if isinstance(record, Tombstone) and grant.covers(call.namespace, location):
+        raise _gone(place, "was cleaned")
+    if DRAWN_NAME.search(place.path):
+        _deny_owner(call, place)
+    return f'grant "{grant.name}" may not ask whether objects exist outside its `cleanups`'
+
+
+def _deny_owner(call: Call, place: temporary_pb2.Place) -> None:
+    call.rights.deny(f"lease the owner of {places.location_of(place)} without a ticket", call.rights.grant.resources)
 
 
 async def _require_in_bucket(call: Call, place: temporary_pb2.Place, cleanup: CleanupSpec) -> None:
@@ -165,34 +206,57 @@ def _owner_unknown(place: temporary_pb2.Place, why: str) -> CallError:
     return errors.of_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
 
 
-async def _find(call: Call, request: temporary_pb2.FindOwnerRequest | temporary_pb2.HandOverRequest) -> _Thing:
+async def _find(call: Call, request: Naming) -> _Thing:
     """The caller may go on from the same view, until it awaits something else."""
-    _check_place(request.place)
-    if request.HasField("place") == bool(request.ticket):
-        raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
-    await call.require_namespace()
-    await call.read()
+    await _begin(call, request)
     if not request.ticket:
-        thing = _look_up(call, request.place)
-        owner, grant = thing.ownership.owner, call.rights.grant
-        if owner is not None and not grant.covers(call.namespace, owner.name):
-            call.rights.deny(f"lease the owner of {places.location_of(thing.place)} without a ticket", grant.resources)
-        return thing
+        return _leasable(call, _look_up(call, request.place))
     place, lease = tickets.place_of(call, request.ticket), tickets.lease_of(call, request.ticket)
     is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
     if is_in_block and _is_leased_by_caller(call, thing := _look_up(call, place)):
         return thing  # the block may have outlived its ticket
     if lease is None:
         raise errors.of_reason("GONE", tickets.UNKNOWN)
-    thing = _look_up(call, place)
+    thing, is_for_permanent = _look_up(call, place), lease.resource.startswith(PERMANENT)
     owner = thing.ownership.owner
-    is_permanent = owner is None and (thing.ownership.is_kept or lease.resource.startswith(PERMANENT))
-    if not is_permanent and not (owner is not None and tickets.is_for(lease, owner)):
-        ended = "had expired" if lease.state is LeaseState.EXPIRED else "had ended"
-        raise _gone(
-            thing.place, "is no longer tracked" if lease.state is LeaseState.ACTIVE else f"went: its ticket {ended}"
-        )
+    if owner is not None and tickets.is_for(lease, owner):
+        return thing
+    if thing.ownership.is_kept:
+        return _without_owner(thing)
+    if is_for_permanent and (owner is None or lease.state is LeaseState.ACTIVE):
+        return _leasable(call, thing)
+    record = call.node.machine.resource(call.namespace, lease.resource)
+    if owner is None and not isinstance(record, Tombstone):
+        if thing.cleanup is None or (record is not None and tickets.is_for(lease, record)):
+            raise places.lacking(place.handler)
+        if DRAWN_NAME.search(place.path):  # no later thing has that name, so the disk or the bucket can tell
+            return thing
+    ended = "had expired" if lease.state is LeaseState.EXPIRED else "had ended"
+    raise _gone(
+        thing.place, "is no longer tracked" if lease.state is LeaseState.ACTIVE else f"went: its ticket {ended}"
+    )
+
+
+async def _begin(call: Call, request: Naming) -> None:
+    _check_place(request.place)
+    if request.HasField("place") == bool(request.ticket):
+        raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
+    await call.require_namespace()
+    await call.read()
+
+
+def _leasable(call: Call, thing: _Thing) -> _Thing:
+    owner = thing.ownership.owner
+    if owner is not None and not call.rights.grant.covers(call.namespace, owner.name):
+        if thing.ownership.is_kept:
+            return _without_owner(thing)
+        _deny_owner(call, thing.place)
     return thing
+
+
+def _without_owner(thing: _Thing) -> _Thing:
+    """A kept thing needs no lease on the folder around it."""
+    return _Thing(thing.place, thing.cleanup, Ownership(is_kept=True))
 
 
 def _is_leased_by_caller(call: Call, thing: _Thing) -> bool:
@@ -202,33 +266,117 @@ def _is_leased_by_caller(call: Call, thing: _Thing) -> bool:
 
 
 def _look_up(call: Call, place: temporary_pb2.Place) -> _Thing:
-    things = [
-        _Thing(each.place(), cleanup := each.completed(call), call.node.machine.ownership(cleanup.target))
-        for each in places.matches(call, place)
-    ]
-    if not things:
-        if not place.root and DRAWN_NAME.search(place.path):
-            problem = f"{place.path} has the name of a temporary thing, but this program sees no root above it"
-            raise places.refusal(call, f"{problem}; mount the whole root where the nodes have it")
-        return _Thing(place)
-    owned = [each for each in things if each.ownership.owner is not None]
-    thing = (owned or things)[0]
-    owner, location = thing.ownership.owner, places.location_of(thing.place)
-    if len({each.ownership.owner.key for each in owned if each.ownership.owner}) > 1:
-        raise places.refusal(call, f"{location} has an owner in the stores of several handlers; pass a ticket for it")
-    if owner is not None and owner.namespace != call.namespace:
+    """The thing, if it exists as far as the state tells, and this namespace can protect it."""
+    thing = _match(call, place)
+    found, location = thing.ownership, places.location_of(thing.place)
+    if found.owner is None and not found.is_kept and not places.is_in_bucket(place):
+        _refuse_drawn_name(call, place, place.mount if place.root else f"{place.path} {place.mount}")
+    if found.owner is not None and found.owner.namespace != call.namespace:
+        if found.is_kept:
+            return _without_owner(thing)
         why = f"{location} belongs to another namespace than {call.namespace!r}; use it with a client of that one"
         raise errors.of_refusal(Refused(Reason.TARGET_IN_USE, why, "place"))
-    if thing.ownership.is_going:
+    if found.is_going:
         raise _gone(thing.place, "is gone, or is being cleaned")
-    if thing.ownership.contains_owned and not thing.ownership.is_kept:
+    if found.contains_owned and not found.is_kept:
         why = f"{location} has no owner, but contains temporary things that have their own; use each of those"
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, why, "place"))
     return thing
 
 
+def _match(call: Call, place: temporary_pb2.Place) -> _Thing:
+    things = [
+        _Thing(each.place(), cleanup := each.completed(call), call.node.machine.ownership(cleanup.target))
+        for each in places.matches(call, place)
+    ]
+    owned = [each for each in things if each.ownership.owner is not None]
+    if len({each.ownership.owner.key for each in owned if each.ownership.owner}) > 1:
+        location = places.location_of(owned[0].place)
+        raise places.refusal(call, f"{location} has an owner in the stores of several handlers; pass a ticket for it")
+    return (owned or things or [_Thing(place)])[0]
+
+
+def _refuse_drawn_name(call: Call, place: temporary_pb2.Place, names: str) -> None:
+    if drawn := DRAWN_NAME.search(names):
+        problem = f"{places.location_of(place)} is a temporary thing, or lies in one ({drawn[0]})"
+        remedy = "mount the whole root where the nodes have it"
+        raise places.refusal(call, f"{problem}, but this program sees no root above it; {remedy}")
+
+
 def _gone(place: temporary_pb2.Place, what: str) -> CallError:
     return errors.of_reason("GONE", f"{places.location_of(place)} {what}")
+
+
+# -- Keeps -------------------------------------------------------------------------------------------------------------
+
+
+async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.KeepResponse:
+    machine = call.node.machine
+    if request.earlier_token:
+        await call.read()
+        if not machine.backup_lacked(request.earlier_token, request.earlier_lease_id):
+            return temporary_pb2.KeepResponse()
+    for tries_left in reversed(range(KEEP_TRIES_MAX)):
+        thing = await (_find_destination if request.is_destination else _find)(call, request)
+        if thing.cleanup is None:
+            _require_no_root(call, request, thing.place)
+            return temporary_pb2.KeepResponse(place=thing.place)
+        found, location = thing.ownership, places.location_of(thing.place)
+        may_keep = found.owner is not None or bool(request.ticket) or _may_clean(call, thing.cleanup)
+        if found.is_kept and not (may_keep and machine.features.target_keeps):
+            return temporary_pb2.KeepResponse(place=thing.place)
+        if not may_keep:
+            call.rights.deny(f"keep {location}, which takes the right to have it deleted", call.rights.grant.cleanups)
+        if not machine.features.target_keeps:
+            why = f"a keep without a lease needs feature level {Features.target_keeps.level}; upgrade every node first"
+            raise errors.of_refusal(Refused(Reason.FEATURE_NOT_ENABLED, why))
+        generation = found.owner.generation if found.owner else 0
+        asked = KeepTarget(call.entered_ms, call.namespace, request.holder, location, thing.cleanup, generation)
+        call.check(operation := replace(asked, is_destination=request.is_destination))
+        (outcome,) = await call.commit((operation,))
+        if isinstance(outcome, TargetKept):
+            return temporary_pb2.KeepResponse(place=thing.place, token=outcome.token)
+        assert isinstance(outcome, Refused), outcome
+        if not tries_left or request.is_destination or outcome.reason is not Reason.TARGET_IN_USE:
+            raise errors.of_refusal(_explained(outcome, location))
+    raise AssertionError("the last attempt always raises or returns")
+
+
+async def _find_destination(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
+    """The machine refuses it if it has an owner. The caller may give it a name that was drawn for another thing."""
+    await _begin(call, request)
+    if request.ticket:
+        raise errors.invalid("is_destination", "goes with place only, not with ticket")
+    place = request.place
+    _refuse_drawn_name(call, place, place.mount if place.root else f"{place.path.rpartition('/')[0]} {place.mount}")
+    thing = _match(call, place)
+    return _Thing(thing.place, thing.cleanup)
+
+
+def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place) -> None:
+    if places.is_in_bucket(place):
+        places.require_bucket_known(call, place)
+    elif doubt := _hidden_root(call, place):
+        what = "put anything there" if request.is_destination else "keep it"
+        remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"
+        raise errors.invalid("place", f"{place.path} cannot be kept: {doubt}; {remedy}")
+
+
+def _explained(refusal: Refused, location: str) -> Refused:
+    """The machine's words name targets, and resources that the caller may not see."""
+    if refusal.reason is Reason.TARGET_IN_USE:
+        why = (
+            "has a lease with a cleanup, which would delete it; keep that resource, or choose a name that nobody leases"
+        )
+    elif refusal.reason is Reason.TARGET_OVERLAPS and "within" in dict(refusal.metadata):
+        why = "contains things whose leases would delete them; choose another name"
+    elif refusal.reason is Reason.TARGET_OVERLAPS:
+        why = "lies within a leased folder, and would go with it; keep that folder, or choose a name outside of it"
+    elif refusal.reason is Reason.RESOURCE_BEING_CLEANED:
+        why = "is being cleaned, or a cleanup may still arrive there; try again later, or choose another name"
+    else:
+        return refusal
+    return Refused(refusal.reason, f"{location} {why}", "place", refusal.retry_after_ms)
 
 
 # -- Tickets -----------------------------------------------------------------------------------------------------------

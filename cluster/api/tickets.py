@@ -6,6 +6,7 @@ has a secret and the thing's place. So nobody can derive a ticket from a list of
 
 import base64
 import hashlib
+import re
 
 import msgspec
 
@@ -20,6 +21,7 @@ from garbagetruck.v1 import lease_pb2, temporary_pb2
 
 SECRET_BYTES = 16
 CHECKSUM_BYTES = 4
+TICKET_FORM = re.compile(rf"{TICKET_PREFIX}[\w-]*", re.ASCII)
 UNKNOWN = "the cluster does not know this ticket: it ended a while ago, or was lost in a restore"
 
 
@@ -44,13 +46,14 @@ def write(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
 
 def place_of(call: Call, text: str) -> temporary_pb2.Place:
     """Raises `CallError`. A ticket that is damaged or misdirected is not called gone: its message would be dropped."""
+    remedy = f"pass on exactly its text, which begins with {TICKET_PREFIX}"
+    if not TICKET_FORM.fullmatch(text):
+        raise errors.invalid("ticket", f"is no ticket, or has quotes or other text around it; {remedy}")
     try:
         body = base64.urlsafe_b64decode(f"{text.removeprefix(TICKET_PREFIX)}==")[CHECKSUM_BYTES:]
         fields = msgspec.structs.asdict(msgspec.msgpack.decode(body, type=Ticket))
     except (ValueError, msgspec.MsgspecError):
-        raise errors.invalid(
-            "ticket", f"is incomplete; pass on all of its text, which begins with {TICKET_PREFIX}"
-        ) from None
+        raise errors.invalid("ticket", f"is incomplete; {remedy}") from None
     secret = fields.pop("secret")
     if write(call, secret, place := temporary_pb2.Place(**fields)) != text:
         problem = f"was changed, or was made in another cluster or in another namespace than {call.namespace!r}"

@@ -29,7 +29,11 @@ class HandlerList:
         """Of each handler that is registered or that cleanups wait for, by name."""
         return tuple(map(self._facts, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
 
-    def response(self) -> cleanup_pb2.ListHandlersResponse:
+    def response(self, host: str = "") -> cleanup_pb2.ListHandlersResponse:
+        if host:
+            found = ((name, self.roster.hosts(name).get(host, ())) for name in self.registry.names)
+            handlers = (cleanup_pb2.Handler(name=name, workers=map(_worker_message, each)) for name, each in found)
+            return cleanup_pb2.ListHandlersResponse(handlers=handlers)
         return cleanup_pb2.ListHandlersResponse(handlers=map(self._message, self.facts()))
 
     def _facts(self, name: str) -> HandlerFacts:
@@ -80,4 +84,5 @@ def _worker_message(worker: Worker) -> cleanup_pb2.Worker:
         running=worker.running,
         fences=worker.offer.fences,
         contested=worker.is_contested,
+        machine=worker.offer.machine,
     )

@@ -1,10 +1,14 @@
 """Prints times, sizes and others' text, which must not show a secret, begin a line, move the cursor or reverse text."""
 
+import re
 import time
 from collections.abc import Iterable
 
+from garbagetruck.base.roots import TICKET_PREFIX
+
 HIDDEN = "[hidden]"
 SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+_TICKET = re.compile(rf"({TICKET_PREFIX}[\w-]{{4}})[\w-]{{20,}}", re.ASCII)
 
 
 def printable(text: str) -> str:
@@ -18,6 +22,11 @@ def without_secrets(text: str, secrets: Iterable[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, HIDDEN)
     return text
+
+
+def without_tickets(text: str) -> str:
+    """Leave only the beginning of each ticket, which is a part of its checksum."""
+    return _TICKET.sub(rf"\1{HIDDEN}", text)
 
 
 def format_moment(wall_ms: int) -> str:

@@ -1,5 +1,6 @@
 """What handlers, the API and clients agree on about temporary things, and the roots in which they are made."""
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -11,6 +12,8 @@ TEMPORARY_HOLDER = "temp@"
 """FORMAT. The holder of a host's temporary things is its grant's prefix, this, and the host's name."""
 TICKET_PREFIX = "gtt_"
 """Lets secret scanners find a leaked ticket."""
+DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
+"""What clients put into the name of each new thing."""
 BUCKET_SCHEME = "s3://"
 ANY_BUCKET = f"{BUCKET_SCHEME}*"
 """The `TemporaryRoot.location` of a handler that serves every bucket."""

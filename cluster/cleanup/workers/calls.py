@@ -106,7 +106,7 @@ class NodeWorkerCalls(WorkerCalls):
             case worker_pb2.AnswerRequest():
                 return await self._take_answers(request, grant)
             case _:
-                return self._executor.listing.response()
+                return self._executor.listing.response(getattr(request, "host", ""))
 
     async def _take_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
         roster = self._executor.roster

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.base.mounts import MOUNTS, rows
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
 from garbagetruck.cluster.handlers.file.paths import Root
@@ -38,9 +39,6 @@ from garbagetruck.cluster.handlers.file.walk import (
 )
 
 FSTAB = "/etc/fstab"
-MOUNTS = "/proc/self/mountinfo"
-"""Needed because `os.path.ismount` does not detect a bind mount within one disk."""
-_ESCAPED = re.compile(r"\\([0-7]{3})")
 SEEN_FOLDER = "roots"
 """In a node's data folder: one file for each root in which the node has seen the marker. It holds the root's id."""
 _ID_FORM = re.compile(r"[0-9a-f]{32}")
@@ -266,7 +264,7 @@ def _lookup_problem(real: str, device: int) -> str | None:
 def mount_of(real: str, device: int) -> tuple[str, str, list[str]]:
     """The point, the kind of file system and the options of the mount that holds a path. Empty if none is known."""
     number = f"{os.major(device)}:{os.minor(device)}"
-    above = [(point, fields) for point, fields in _rows(MOUNTS, 4) if _contains(point, real)]
+    above = [(point, fields) for point, fields in rows(MOUNTS, 4) if _contains(point, real)]
     if not above:
         return "", "", []
     # Of several mounts at one point, the last is on top.
@@ -313,17 +311,4 @@ def _contains(point: str, root: str) -> bool:
 
 
 def _mount_points(table: str, column: int) -> Iterator[str]:
-    return (point for point, _ in _rows(table, column))
-
-
-def _rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
-    """Each folder that a table of mounts names, with the fields of its line; none where there is no such table."""
-    try:
-        lines = Path(table).read_text(encoding="utf-8", errors="surrogateescape").split("\n")
-    except OSError:
-        return
-    for line in lines:
-        fields = re.findall(r"[^ \t]+", line)
-        if len(fields) > column and not fields[0].startswith("#"):
-            point = _ESCAPED.sub(lambda escaped: chr(int(escaped[1], 8)), fields[column])
-            yield point.rstrip("/") or "/", fields
+    return (point for point, _ in rows(table, column))

@@ -1127,12 +1127,17 @@ class ListHandlersRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    HOST_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    """Only the workers of this host, and nothing but their handlers' names. A node older than version 0.5 ignores it."""
     def __init__(
         self,
+        *,
+        host: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1252,6 +1257,7 @@ class Worker(_message.Message):
     FENCES_FIELD_NUMBER: _builtins.int
     CONTESTED_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that the worker gave."""
     host: _builtins.str
@@ -1266,6 +1272,8 @@ class Worker(_message.Message):
     """Whether it fences."""
     contested: _builtins.bool
     """Whether another machine uses the same host id. The worker then gets no tasks."""
+    machine: _builtins.str
+    """Tells its root from copies of it: see PollRequest.machine."""
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces of its grant; "*" stands for all."""
@@ -1281,10 +1289,11 @@ class Worker(_message.Message):
         fences: _builtins.bool = ...,
         contested: _builtins.bool = ...,
         namespaces: _abc.Iterable[_builtins.str] | None = ...,
+        machine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "contested", b"contested", "fences", b"fences", "grant", b"grant", "host", b"host", "name", b"name", "namespaces", b"namespaces", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "contested", b"contested", "fences", b"fences", "grant", b"grant", "host", b"host", "machine", b"machine", "name", b"name", "namespaces", b"namespaces", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

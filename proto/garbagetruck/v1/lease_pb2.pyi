@@ -235,6 +235,7 @@ class AcquireRequest(_message.Message):
     UNKEEP_ALL_FIELD_NUMBER: _builtins.int
     LOST_GENERATION_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
+    ROOT_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -313,6 +314,12 @@ class AcquireRequest(_message.Message):
         Needs version 0.2 on every member.
         """
 
+    @_builtins.property
+    def root(self) -> Global___SeenRoot:
+        """For a new temporary thing on a disk: the root in which the caller is about to make it. INVALID_ARGUMENT if the
+        cleanup points elsewhere; then ask TemporaryService.FindFolder again. A node older than version 0.5 ignores it.
+        """
+
     def __init__(
         self,
         *,
@@ -334,16 +341,47 @@ class AcquireRequest(_message.Message):
         unkeep_all: _builtins.bool = ...,
         lost_generation: _builtins.int = ...,
         ticket: _builtins.str = ...,
+        root: Global___SeenRoot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_ms) -> _WhichOneofReturnType__grace_ms | None: ...
 
 Global___AcquireRequest: _TypeAlias = AcquireRequest  # noqa: Y015
+
+@_typing.final
+class SeenRoot(_message.Message):
+    """A root as a client sees it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """Its absolute path."""
+    id: _builtins.str
+    """The content of its `.garbagetruck-fence-id`, or in a worker's root of `.garbagetruck-host`."""
+    machine: _builtins.str
+    """In a worker's root: as PollRequest.machine."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        id: _builtins.str = ...,
+        machine: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "machine", b"machine", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeenRoot: _TypeAlias = SeenRoot  # noqa: Y015
 
 @_typing.final
 class AcquireResponse(_message.Message):
@@ -450,6 +488,7 @@ class AcquireItem(_message.Message):
     UNKEEP_ALL_FIELD_NUMBER: _builtins.int
     LOST_GENERATION_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
+    ROOT_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -492,6 +531,10 @@ class AcquireItem(_message.Message):
     def cleanups(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupSpec]:
         """As in AcquireRequest."""
 
+    @_builtins.property
+    def root(self) -> Global___SeenRoot:
+        """As in AcquireRequest."""
+
     def __init__(
         self,
         *,
@@ -512,10 +555,11 @@ class AcquireItem(_message.Message):
         unkeep_all: _builtins.bool = ...,
         lost_generation: _builtins.int = ...,
         ticket: _builtins.str = ...,
+        root: Global___SeenRoot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015

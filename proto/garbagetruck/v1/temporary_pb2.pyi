@@ -36,6 +36,7 @@ class Place(_message.Message):
     ROOT_ID_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     HANDLER_FIELD_NUMBER: _builtins.int
+    MOUNT_FIELD_NUMBER: _builtins.int
     root: _builtins.str
     """The absolute path of the root, or `s3://BUCKET`. Empty: the local path lies in no root."""
     path: _builtins.str
@@ -46,6 +47,10 @@ class Place(_message.Message):
     """The content of `.garbagetruck-host`."""
     handler: _builtins.str
     """The handler that cleans there; in a worker's root, the content of `.garbagetruck-handler`. Empty: any."""
+    mount: _builtins.str
+    """What the kernel says is mounted above a local path, if the client cannot see the folders above that: a part of a
+    disk, or a network share. Empty: it sees them all.
+    """
     def __init__(
         self,
         *,
@@ -54,10 +59,11 @@ class Place(_message.Message):
         root_id: _builtins.str = ...,
         host: _builtins.str = ...,
         handler: _builtins.str = ...,
+        mount: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "host", b"host", "path", b"path", "root", b"root", "root_id", b"root_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "host", b"host", "mount", b"mount", "path", b"path", "root", b"root", "root_id", b"root_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -97,7 +103,9 @@ Global___FindFolderRequest: _TypeAlias = FindFolderRequest  # noqa: Y015
 
 @_typing.final
 class FindFolderResponse(_message.Message):
-    """How to lease a new thing in the folder. Its name should contain "gt0" and 13 random characters of a-z and 2-7."""
+    """How to lease a new thing in the folder. Its name should contain "gt0" and 13 random characters of a-z and 2-7. It is
+    made at the path that its cleanup names, and a local one is acquired with `root`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -199,6 +207,9 @@ class FindOwnerResponse(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     IS_PART_FIELD_NUMBER: _builtins.int
     TICKET_WAS_USED_FIELD_NUMBER: _builtins.int
+    DOUBT_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
+    CLAIMANTS_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource to lease. Empty: the thing is kept or untracked, and needs no lease."""
     generation: _builtins.int
@@ -207,6 +218,12 @@ class FindOwnerResponse(_message.Message):
     """The resource owns a folder above the thing, so a keep would keep all of that folder."""
     ticket_was_used: _builtins.bool
     """A block has completed with this ticket before, so it has not protected the thing since."""
+    doubt: _builtins.str
+    """Without `resource`: why the nodes cannot tell that the thing is permanent. A client warns once of each such text."""
+    is_kept: _builtins.bool
+    """The thing is kept. With `resource`, it lies within that resource's folder."""
+    claimants: _builtins.int
+    """How many leases, tickets and holds the resource has, and how many holders may still take it back. 0: not known."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -224,14 +241,107 @@ class FindOwnerResponse(_message.Message):
         generation: _builtins.int = ...,
         is_part: _builtins.bool = ...,
         ticket_was_used: _builtins.bool = ...,
+        doubt: _builtins.str = ...,
+        is_kept: _builtins.bool = ...,
+        claimants: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "header", b"header", "is_part", b"is_part", "place", b"place", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimants", b"claimants", "doubt", b"doubt", "generation", b"generation", "header", b"header", "is_kept", b"is_kept", "is_part", b"is_part", "place", b"place", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindOwnerResponse: _TypeAlias = FindOwnerResponse  # noqa: Y015
+
+@_typing.final
+class KeepRequest(_message.Message):
+    """The thing to keep: exactly one of `place` and `ticket`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    IS_DESTINATION_FIELD_NUMBER: _builtins.int
+    EARLIER_TOKEN_FIELD_NUMBER: _builtins.int
+    EARLIER_LEASE_ID_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace. Empty = "default"."""
+    request_id: _builtins.str
+    """As in ReleaseRequest."""
+    ticket: _builtins.str
+    """A ticket for it."""
+    holder: _builtins.str
+    """Who keeps it, for people."""
+    is_destination: _builtins.bool
+    """The caller is about to put something at `place`. It is refused if a lease would clean that, or anything within it:
+    FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS).
+    """
+    earlier_token: _builtins.int
+    """After a restore: the token of an earlier keep, or of the lease whose release kept the thing. Nothing is done if the
+    backup had that keep, since somebody may have taken it back. 0: this is no repetition.
+    """
+    earlier_lease_id: _builtins.str
+    """With `earlier_token`: that lease, if there was one."""
+    @_builtins.property
+    def place(self) -> Global___Place:
+        """The thing. A keep without an owner is named after its path or URL."""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        place: Global___Place | None = ...,
+        ticket: _builtins.str = ...,
+        holder: _builtins.str = ...,
+        is_destination: _builtins.bool = ...,
+        earlier_token: _builtins.int = ...,
+        earlier_lease_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_lease_id", b"earlier_lease_id", "earlier_token", b"earlier_token", "holder", b"holder", "is_destination", b"is_destination", "namespace", b"namespace", "place", b"place", "request_id", b"request_id", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepRequest: _TypeAlias = KeepRequest  # noqa: Y015
+
+@_typing.final
+class KeepResponse(_message.Message):
+    """The thing is kept, or lies in no root."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.int
+    """Stands for this keep in a repetition. 0: nothing had to be recorded."""
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """The response's header."""
+
+    @_builtins.property
+    def place(self) -> Global___Place:
+        """The thing, as the nodes spell it. Absent: the backup had this keep."""
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        place: Global___Place | None = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepResponse: _TypeAlias = KeepResponse  # noqa: Y015
 
 @_typing.final
 class HandOverRequest(_message.Message):

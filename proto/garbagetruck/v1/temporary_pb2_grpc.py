@@ -27,6 +27,11 @@ class TemporaryServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_temporary__pb2.FindOwnerRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.FindOwnerResponse.FromString,
                 _registered_method=True)
+        self.Keep = channel.unary_unary(
+                '/garbagetruck.v1.TemporaryService/Keep',
+                request_serializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepResponse.FromString,
+                _registered_method=True)
         self.HandOver = channel.unary_unary(
                 '/garbagetruck.v1.TemporaryService/HandOver',
                 request_serializer=garbagetruck_dot_v1_dot_temporary__pb2.HandOverRequest.SerializeToString,
@@ -66,6 +71,18 @@ class TemporaryServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Keep(self, request, context):
+        """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
+        owner, or without an owner the right to have the thing deleted. A thing that is kept already, or that lies in no
+        root, is no error. Needs feature level 10.
+
+        Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
+        folder; FEATURE_NOT_ENABLED).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def HandOver(self, request, context):
         """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
 
@@ -96,6 +113,11 @@ def add_TemporaryServiceServicer_to_server(servicer, server):
                     servicer.FindOwner,
                     request_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.FindOwnerRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_temporary__pb2.FindOwnerResponse.SerializeToString,
+            ),
+            'Keep': grpc.unary_unary_rpc_method_handler(
+                    servicer.Keep,
+                    request_deserializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_temporary__pb2.KeepResponse.SerializeToString,
             ),
             'HandOver': grpc.unary_unary_rpc_method_handler(
                     servicer.HandOver,
@@ -164,6 +186,33 @@ class TemporaryService:
             '/garbagetruck.v1.TemporaryService/FindOwner',
             garbagetruck_dot_v1_dot_temporary__pb2.FindOwnerRequest.SerializeToString,
             garbagetruck_dot_v1_dot_temporary__pb2.FindOwnerResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Keep(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.TemporaryService/Keep',
+            garbagetruck_dot_v1_dot_temporary__pb2.KeepRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_temporary__pb2.KeepResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -32,6 +32,14 @@ class TemporaryServiceStub:
     folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
     OWNER_UNKNOWN).
     """
+    Keep: _aio.UnaryUnaryMultiCallable[_temporary_pb2.KeepRequest, _temporary_pb2.KeepResponse]
+    """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
+    owner, or without an owner the right to have the thing deleted. A thing that is kept already, or that lies in no
+    root, is no error. Needs feature level 10.
+
+    Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
+    folder; FEATURE_NOT_ENABLED).
+    """
     HandOver: _aio.UnaryUnaryMultiCallable[_temporary_pb2.HandOverRequest, _temporary_pb2.HandOverResponse]
     """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
 
@@ -72,6 +80,20 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
         Errors: NOT_FOUND (GONE), FAILED_PRECONDITION (TARGET_IN_USE: another namespace owns it; TARGET_OVERLAPS: it is a
         folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
         OWNER_UNKNOWN).
+        """
+
+    @_abc_1.abstractmethod
+    def Keep(
+        self,
+        request: _temporary_pb2.KeepRequest,
+        context: _aio.ServicerContext[_temporary_pb2.KeepRequest, _abc.Awaitable[_temporary_pb2.KeepResponse]],
+    ) -> _abc.Awaitable[_temporary_pb2.KeepResponse]:
+        """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
+        owner, or without an owner the right to have the thing deleted. A thing that is kept already, or that lies in no
+        root, is no error. Needs feature level 10.
+
+        Errors: as for FindOwner; FAILED_PRECONDITION (RESOURCE_BEING_CLEANED; TARGET_OVERLAPS: it lies within a leased
+        folder; FEATURE_NOT_ENABLED).
         """
 
     @_abc_1.abstractmethod

@@ -72,7 +72,8 @@ ALLOWED = {
     "viewer client operator admin": "GetLease ListLeases ListHolders GetSession ListSessions GetResource ListResources "
     "Explain ListCleanups ListHistory GetCleanup Preview Watch ListEvents",
     "viewer client operator admin stranger": "InspectTargets",
-    "client admin": f"Acquire BatchAcquire CheckAcquires OpenSession FindFolder FindOwner HandOver EndTicket {RENEWALS}",
+    "client admin": f"Acquire BatchAcquire CheckAcquires OpenSession FindFolder FindOwner Keep HandOver EndTicket "
+    f"{RENEWALS}",
     "client operator admin": "Release BatchRelease CloseSession Hold Unhold",
     "operator admin": "Forget Retry Discard Settle BatchSettle Pause Resume CloseBreaker TransferLeadership "
     "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants",

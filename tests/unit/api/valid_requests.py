@@ -51,6 +51,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "SessionService.CloseSession": {"session_id": "x"},
     "SessionService.GetSession": {"session_id": "x"},
     "TemporaryService.FindOwner": {"place": temporary_pb2.Place(path="/a")},
+    "TemporaryService.Keep": {"place": temporary_pb2.Place(path="/a")},
     "TemporaryService.HandOver": {"place": temporary_pb2.Place(path="/a"), "secret": bytes(16), "ttl_ms": 1_000},
     "TemporaryService.EndTicket": {"ticket": "gtt_x"},
     "ResourceService.GetResource": {"resource": "r"},

@@ -1,0 +1,91 @@
+"""The steps of `keep_as`. A program that is killed between any two leaves the old or the new content at the name.
+
+1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
+2. A thing that only this block claims is renamed. Any other file is copied into a `temp_file`, which is renamed.
+
+Whatever has not got its name yet has a lease, so nothing else is left.
+"""
+
+import stat
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, invalid
+from garbagetruck.client.temporary import places, results
+from garbagetruck.v1.temporary_pb2 import Place
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeepAs:
+    """One call. The functions are its block's, and block or wait as that does."""
+
+    source: Place
+    destination: Place
+    mode: int | None
+    record_keep: Callable[[], Awaitable[Place]]
+    is_alone: Callable[[], Awaitable[bool]]
+    """Whether the block's lease is the only claim on the source. Raises if that lease is lost."""
+    require_lease: Callable[[], None]
+    temp_file: Callable[[str | None], AbstractAsyncContextManager[Path]]
+    on_disk: Callable[..., Awaitable[Any]]
+    """Calls a function that may take long."""
+    note_rename: Callable[[], None]
+
+    async def run(self) -> None:
+        source, destination = places.path_of(self.source), places.path_of(self.destination)
+        is_folder = stat.S_ISDIR(source.stat().st_mode)
+        results.check_destination(source, destination, is_folder=is_folder)
+        is_alone = await self.is_alone() and not source.is_symlink()
+        if is_folder and not is_alone:
+            raise _shared_folder(source)
+        if problem := places.sight_problem(await self.record_keep(), self.destination):
+            raise invalid("path", problem)
+        # The disk may take long, so the cluster is asked again right before the rename.
+        if is_alone and await self._prepare_own(source, is_folder=is_folder) and await self.is_alone():
+            await self._rename(source, self.note_rename)
+        elif is_folder:
+            raise _shared_folder(source)
+        else:
+            await self._copy(source)
+
+    async def _prepare_own(self, source: Path, *, is_folder: bool) -> bool:
+        """False for another user's file, whose mode this one cannot set."""
+        try:
+            await self.on_disk(results.prepare, source, places.path_of(self.destination), self.mode)
+        except PermissionError:
+            if is_folder:
+                raise
+            return False
+        return True
+
+    async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
+        self.require_lease()
+        folders = results.rename(result, places.path_of(self.destination), is_in_root=bool(self.destination.root))
+        note()
+        await self.on_disk(results.sync_folders, folders)
+
+    async def _copy(self, source: Path) -> None:
+        """Into the first folder on the destination's mount in which this program may make a `temp_file`."""
+        destination, problems = places.path_of(self.destination), []
+        in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
+        for folder in (*dict.fromkeys(str(each) for each in in_roots if each), None):
+            async with AsyncExitStack() as stack:
+                try:
+                    copy = await stack.enter_async_context(self.temp_file(folder))
+                except (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError) as error:
+                    problems.append(str(error))
+                    continue
+                if results.is_on_same_mount(copy, destination):
+                    await self.on_disk(results.copy, source, copy.open("r+b"))
+                    await self.on_disk(results.prepare, copy, destination, self.mode)
+                    return await self._rename(copy)
+        problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
+        raise invalid("keep_as", ": ".join((problem, *problems[:1])))
+
+
+def _shared_folder(source: Path) -> InvalidArgument:
+    problem = f"{source} is a folder that is permanent, or has a ticket or another holder, so it cannot be renamed"
+    return invalid("keep_as", f"{problem}; keep() it where it is, or copy it into a temp_dir and keep_as that")

@@ -1,0 +1,117 @@
+"""The disk's side of `keep_as`: checks the destination, copies a file, and gives a result its name.
+
+A result gets its name by one rename, after its content is on the disk. It never is a hard link, because a program
+that writes to the temporary name would then change the kept file. The functions block, and raise `OSError`.
+"""
+
+import errno
+import os
+import re
+import shutil
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from garbagetruck.base.files import sync_folder
+from garbagetruck.base.mounts import mount_id
+from garbagetruck.client.errors import InvalidArgument, invalid
+from garbagetruck.client.temporary import places
+
+PERMISSIONS = 0o777
+"""What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
+
+
+def check_destination(source: Path, destination: Path, *, is_folder: bool) -> None:
+    if not is_on_same_mount(source, destination):
+        raise other_mount(source, destination)
+    with suppress(FileNotFoundError):
+        is_taken_by_folder = stat.S_ISDIR(destination.lstat().st_mode)
+        if is_folder:
+            raise _taken(destination)
+        if is_taken_by_folder:
+            raise IsADirectoryError(errno.EISDIR, "it is a folder; give the name of the file, too", str(destination))
+
+
+def is_on_same_mount(one: Path, other: Path) -> bool:
+    return len({(mount_id(each), places.nearest(each.parent).stat().st_dev) for each in (one, other)}) == 1
+
+
+def other_mount(source: Path, destination: Path) -> InvalidArgument:
+    problem = f"{destination} is on another mount than {source}, so it cannot be replaced in one step"
+    return invalid("path", f"{problem}; make the temporary thing in a root on that mount, with `dir`")
+
+
+def _taken(destination: Path) -> FileExistsError:
+    return FileExistsError(errno.EEXIST, "a folder needs a free name; choose another, or keep files", str(destination))
+
+
+def copy(source: Path, into: BinaryIO) -> None:
+    """Closes `into`. It was opened under its lease, so a copy that outlasts its caller creates no file."""
+    with into, source.open("rb") as file:
+        shutil.copyfileobj(file, into)
+
+
+def prepare(result: Path, destination: Path, mode: int | None) -> None:
+    """Give the result the mode and group that it has to have at the destination, and write it to the disk."""
+    own, parent = result.stat(), places.nearest(destination.parent).stat()
+    is_folder = stat.S_ISDIR(own.st_mode)
+    gid, usual = parent.st_gid if parent.st_mode & stat.S_ISGID else own.st_gid, 0o777 if is_folder else 0o666
+    try:
+        replaced = destination.stat()
+        gid, usual = replaced.st_gid, replaced.st_mode & PERMISSIONS
+    except FileNotFoundError:
+        usual &= ~_umask()
+    if gid != own.st_gid:
+        with suppress(PermissionError):
+            os.chown(result, -1, gid)
+    for folder, _, names in os.walk(result):
+        for each in (Path(folder, name) for name in names):
+            if stat.S_ISREG(each.lstat().st_mode):
+                with suppress(PermissionError):  # what cannot be opened cannot be synced
+                    _sync(each)
+        sync_folder(Path(folder))
+    _sync(result, (usual if mode is None else mode) | (own.st_mode & stat.S_ISGID if is_folder else 0))
+
+
+def _sync(path: Path, mode: int | None = None) -> None:
+    """The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write."""
+    if os.name == "nt" and path.is_dir():
+        return
+    descriptor = os.open(path, os.O_RDWR if os.name == "nt" else os.O_RDONLY)
+    try:
+        if mode is not None:
+            path.chmod(mode)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _umask() -> int:
+    """Linux tells it. Elsewhere it has to be set for a moment, and another thread then makes a private file."""
+    with suppress(OSError, IndexError):
+        return int(re.findall(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())[0], 8)
+    os.umask(umask := os.umask(0o077))
+    return umask
+
+
+def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
+    """Rename it, and make missing parents. Returns the folders that have to be synced."""
+    present = places.nearest(destination.parent)
+    try:
+        if result.is_dir() and os.path.lexists(destination):  # a rename would replace an empty folder
+            raise _taken(destination)
+        places.with_parents(destination, lambda: result.replace(destination), like_root=is_in_root)
+    except OSError as error:
+        if error.errno == errno.EXDEV:
+            raise other_mount(result, destination) from error
+        if error.errno == errno.ENOTEMPTY:
+            raise _taken(destination) from error
+        raise
+    return [each for each in destination.parents if each.is_relative_to(present)]
+
+
+def sync_folders(folders: list[Path]) -> None:
+    for each in folders:
+        with suppress(PermissionError):  # a folder may allow writing, but not reading
+            sync_folder(each)
