@@ -15,6 +15,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.space import merged
 from garbagetruck.base.units import DAY_MS
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
@@ -63,13 +64,15 @@ def held_back(
     yield from _breakers(machine, clock_ms)
     for handler, number in unknown_handlers.items():
         text = f"the leader has no handler {handler}, needed by {counted(number, 'cleanup')}"
-        yield Notice("unknown_handler", f"{text}; configure it on every node", _list_of(handler), handler=handler)
+        yield Notice(Wait.UNKNOWN_HANDLER, f"{text}; configure it on every node", _list_of(handler), handler=handler)
     for handler, reason, advice in disabled_handlers:
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
-        yield Notice("handler_disabled", text, _list_of(handler), advice and f"garbagetruck {advice}", handler=handler)
+        yield Notice(
+            Wait.HANDLER_DISABLED, text, _list_of(handler), advice and f"garbagetruck {advice}", handler=handler
+        )
     for handler, number in absent_workers:
         text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
-        yield Notice("no_worker", text, "garbagetruck handler list", handler=handler)
+        yield Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler)
     yield from _unfinished(machine)
 
 
@@ -146,17 +149,17 @@ def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if machine.cleanups_paused:
         reason = sentences.read_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
-        yield Notice("paused", text, f"{LIST} -A", f"{RESUME} -A")
+        yield Notice(Wait.PAUSED, text, f"{LIST} -A", f"{RESUME} -A")
     left_ms = machine.quarantine_left_ms
     if left_ms is not None:
         text = "the cluster was restored, so cleanups wait for holders that the backup may lack"
         ends_ms = 0 if machine.cleanups_paused else machine.clock_ms + left_ms
         ends = _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
-        yield Notice("restored", text + ends, f"{LIST} -A", ends_ms=ends_ms)
+        yield Notice(Wait.RESTORED, text + ends, f"{LIST} -A", ends_ms=ends_ms)
     for each in machine.namespaces():
         if each.paused:
             text = f"cleanups are paused in namespace {each.name}: {each.pause_reason or 'no reason given'}"
-            yield Notice("paused", text, f"{LIST} -n {each.name}", f"{RESUME} -n {each.name}", each.name)
+            yield Notice(Wait.PAUSED, text, f"{LIST} -n {each.name}", f"{RESUME} -n {each.name}", each.name)
 
 
 def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -169,7 +172,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             state += "; cleanups after expired leases are paused, for up to each namespace's limit"
         text = f"the brake of the whole fleet {state}{_ends(ends_ms, clock_ms)}"
         go_on = f"{RESUME} -A --release-brake" if fleet.engaged else ""
-        yield Notice("fleet_brake", text, f"{LIST} -A", go_on, ends_ms=ends_ms)
+        yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms)
     for each in machine.namespaces():
         if each.brake_engaged or each.cleanups_not_before_ms > clock_ms:
             ends_ms = machine.brake_ends_ms(each) if each.brake_engaged else each.cleanups_not_before_ms
@@ -180,7 +183,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
                 )
             text = f"the brake of namespace {each.name} {state}{_ends(ends_ms, clock_ms)}"
             go_on = f"{RESUME} -n {each.name} --release-brake" if each.brake_engaged else ""
-            yield Notice("brake", text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms)
+            yield Notice(Wait.BRAKE, text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms)
 
 
 def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -189,7 +192,7 @@ def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         if each.trial_ms > clock_ms:
             text += f", and the next one is in {format_remaining(each.trial_ms - clock_ms)}"
         go_on = f"garbagetruck cleanup close-breaker {shlex.quote(each.handler)}"
-        yield Notice("breaker", text, _list_of(each.handler), go_on, handler=each.handler)
+        yield Notice(Wait.BREAKER, text, _list_of(each.handler), go_on, handler=each.handler)
 
 
 def _unfinished(machine: Queries) -> Iterator[Notice]:
@@ -204,13 +207,13 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
             look, go_on = (
                 f"garbagetruck resource {verb} -n {name} --hold {REFUSED_HOLD}" for verb in ("list", "unhold")
             )
-            yield Notice("holder_refused", text, look, go_on, name)
+            yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name)
         if number := usage.contains_kept:
             text = (
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
                 "preview shows how to erase each, or give it up"
             )
-            yield Notice("contains_kept", text, f"garbagetruck cleanup preview -n {name}", namespace=name)
+            yield Notice(Wait.CONTAINS_KEPT, text, f"garbagetruck cleanup preview -n {name}", namespace=name)
         if usage.dead_letters:
             yield _dead_letters(machine, name, usage.dead_letters)
     summary = machine.summary()
@@ -218,7 +221,7 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
         text = f'handlers say "not yet" to {counted(summary.postponed, "cleanup")}'
         if summary.postponed_long:
             text += f", to {summary.postponed_long} of them for more than {format_remaining(LONG_MS)}"
-        yield Notice("not_yet", f"{text}; they are asked again automatically", f"{LIST} -A --outcome not_yet")
+        yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", f"{LIST} -A --outcome not_yet")
 
 
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
@@ -228,7 +231,7 @@ def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
         advice, flag = "a target has moved; check that its data moved too, then retry", "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
     go_on = f"garbagetruck cleanup retry -n {name} {flag}"
-    return Notice("dead_letter", text, f"{LIST} -n {name} --state dead_letter", go_on, name)
+    return Notice(Wait.DEAD_LETTER, text, f"{LIST} -n {name} --state dead_letter", go_on, name)
 
 
 def _list_of(handler: str) -> str:

@@ -17,6 +17,7 @@ from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
+from garbagetruck.base.waits import ROUTINE
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in, read_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -428,8 +429,6 @@ EFFECTS = {
     Verdict.ABANDONED: "forgotten, and never cleaned",
 }
 TO_PURGE = "`garbagetruck trash purge PATH --root DIR` erases it there."
-MOMENTARY = frozenset({"grace", "sweep", "claim"})
-"""Obstacles that are normal right after `now`."""
 ERASABLE = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
 SOON_S = 5
 OLD_STAYS = "Whatever lies at the old target stays, and nobody will clean it."
@@ -535,7 +534,7 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
         with suppress(GarbageTruckError):  # the grace has ended even if this read fails
             for each in (await truck.resources.explain(resource)).obstacles:
-                if each.kind not in MOMENTARY:
+                if each.kind not in ROUTINE:
                     note(f"Warning: it is not cleaned yet: {completed(advising, each.description, *each.advice)}")
 
     call(advising, work)

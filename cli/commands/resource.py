@@ -11,6 +11,7 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
+from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -167,7 +168,7 @@ def hold(
 
     made, story = call(invocation, work)
     for each in story.obstacles if story else ():
-        if each.kind == "straggler":
+        if each.kind == Wait.STRAGGLER:
             note(f"Warning: {each.description} ({advised(invocation, 'resource explain', resource)} shows until when)")
     fields: shapes.Fields = {"resource": resource, "hold_id": made, "reason": reason}
     until = ""
@@ -404,7 +405,7 @@ def _expected(resource: Resource) -> str:
     end = resource.expected_end
     if end is None or not end.at_ms:
         return f"not by itself{f' ({end.description})' if end else ''}"
-    if end.kind == "lease":
+    if end.kind == Wait.LEASE:
         return f"after its use ({end.description})"
     day = f", on {_local(end.at_wall_ms)}" if end.at_wall_ms else ""
     return f"in {format_remaining(end.in_ms)}{day} ({end.description})" if end.in_ms else f"now ({end.description})"

@@ -14,6 +14,7 @@ from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.quorum import quorum_of
 from garbagetruck.base.space import merged
 from garbagetruck.base.units import MIB
+from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
@@ -106,12 +107,12 @@ def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
 def _causes(cleanup: shapes.Fields) -> list[str]:
     """What holds cleanups back, each kind once. A node that is not upgraded yet sends no notices."""
     without_notices = {
-        "paused": cleanup["paused"] or cleanup["paused_namespaces"],
-        "fleet_brake": cleanup["fleet_brake"]["engaged"],
-        "brake": cleanup["braked"],
-        "breaker": cleanup["breakers"],
-        "unknown_handler": cleanup["unknown_handlers"],
-        "dead_letter": cleanup["dead_letter"],
+        Wait.PAUSED: cleanup["paused"] or cleanup["paused_namespaces"],
+        Wait.FLEET_BRAKE: cleanup["fleet_brake"]["engaged"],
+        Wait.BRAKE: cleanup["braked"],
+        Wait.BREAKER: cleanup["breakers"],
+        Wait.UNKNOWN_HANDLER: cleanup["unknown_handlers"],
+        Wait.DEAD_LETTER: cleanup["dead_letter"],
     }
     kinds = [each["kind"] for each in cleanup["held_back"]] or [
         kind for kind, holds in without_notices.items() if holds

@@ -18,6 +18,7 @@ from garbagetruck import client
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MIB
+from garbagetruck.base.waits import PERMANENT, Wait
 from garbagetruck.cli.output.render import local_time
 
 Fields = dict[str, Any]
@@ -212,11 +213,11 @@ def ends(row: Mapping[str, Any]) -> str:
     """Say when the row's resource is expected to go, and why, as in `in 3d (timer)`. Empty if that is not known."""
     if (end := row["expected_end"]) is None:
         return ""
-    if end["kind"] == "lease":
+    if end["kind"] == Wait.LEASE:
         return "after its use"
     kind = end["kind"].replace("_", " ")
     if end["in_ms"] is None:
-        return f"{'never' if end['kind'] in ('kept', 'no_cleanup') else 'blocked'} ({kind})"
+        return f"{'never' if end['kind'] in PERMANENT else 'blocked'} ({kind})"
     return f"in {format_remaining(end['in_ms'])} ({kind})" if end["in_ms"] else "now"
 
 

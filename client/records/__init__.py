@@ -299,9 +299,7 @@ class PendingCleanup:
     last_error: str
     claim: Claim | None
     blocked_by: str
-    """"hold", "paused", "restored", "brake", "fleet_brake", "breaker", "unknown_handler", "handler_disabled",
-    "no_worker", "released", "not_yet", "accepted", "kept" or "contains_kept"; in a preview also "dead_letter" and
-    "finished". Empty: nothing but its turn."""
+    """As `Obstacle.kind`. Empty: nothing but its turn."""
     blocked_because: str
     """The same in a sentence."""
     revision: int

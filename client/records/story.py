@@ -11,11 +11,7 @@ class Obstacle:
     """One thing that keeps a resource from being cleaned."""
 
     kind: str
-    """The kind of obstacle.
-
-    For example "lease", "hold", "grace", "backoff", "claim", "brake", "paused", "restored", "no_cleanup",
-    "dead_letter", "sweep", "straggler", "kept" or "contains_kept". Later versions of the cluster may add others.
-    """
+    """Such as "lease", "hold" or "grace": `Obstacle` in resource.proto lists them. Later versions may add others."""
     description: str
     until_ms: int
     """When it ends by itself; 0: it does not."""

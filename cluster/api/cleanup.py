@@ -7,6 +7,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from garbagetruck.base.targets import searchable, touches
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
@@ -239,7 +240,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         if resource.state is not ResourceState.LIVE:
             return resource.due_ms <= until_ms
         end = machine.end_by_leases(resource)
-        return end.kind != "lease" and end.until_ms <= until_ms
+        return end.kind is not Wait.LEASE and end.until_ms <= until_ms
 
     states = ResourceState if request.with_timers else LISTED_STATES
     wanted = ResourceFilter(call.namespace, states=tuple(states), labels=translate.labels(request.labels))

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import ALL
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.errors import OperatingError
@@ -33,15 +34,15 @@ class MissingHandlers:
             return None
         handler, host = resource.cleanup.handler, resource.cleanup.host
         if not self._own.knows(handler):
-            return Obstacle("unknown_handler", f"this node has no handler {handler!r}: is it configured?")
+            return Obstacle(Wait.UNKNOWN_HANDLER, f"this node has no handler {handler!r}: is it configured?")
         if (reason := self._own.disabled().get(handler)) is not None:
-            return Obstacle("handler_disabled", f"the handler {handler!r} is disabled on this node: {reason}")
+            return Obstacle(Wait.HANDLER_DISABLED, f"the handler {handler!r} is disabled on this node: {reason}")
         if resource.state is not ResourceState.DUE or handler not in self._short_of_workers:
             return None
         if self._served & {(handler, host, resource.namespace), (handler, host, ALL)}:
             return None
         whose = f"the handler {handler!r}" + (f" on the host {host}" if host else "")
-        return Obstacle("no_worker", f"no worker of {whose} is available; it is cleaned when one connects")
+        return Obstacle(Wait.NO_WORKER, f"no worker of {whose} is available; it is cleaned when one connects")
 
 
 async def find_missing_handlers(call: Call) -> MissingHandlers:

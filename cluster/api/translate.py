@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment
+from garbagetruck.base.waits import REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import sentences
@@ -416,10 +417,6 @@ def _map(pairs: Labels) -> dict[str, str] | None:
 
 HOLDERS_NAMED_MAX = 3
 """How many holders the summary names."""
-PROGRESS_OBSTACLES = frozenset({"backoff", "not_yet", "accepted"})
-"""Obstacles that only repeat what the handler said last."""
-LASTING_OBSTACLES = frozenset({"kept", "contains_kept", "hold", "paused"})
-"""Obstacles that only a person lifts. The summary names them before a grace."""
 
 
 def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
@@ -428,7 +425,9 @@ def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> reso
     return resource_pb2.ExplainResponse(
         resource=None if told.record is None else resource_message(told.record, view, leases, missing),
         summary=summary_of(told, clock_ms, machine.grace_ms(told.record) if isinstance(told.record, Resource) else 0),
-        obstacles=[_obstacle_message(each) for each in told.obstacles],
+        obstacles=[
+            message_of(resource_pb2.Obstacle, each, description=description_of(each)) for each in told.obstacles
+        ],
         history=[event_message(each, machine) for each in told.events],
         ended_leases=[lease_message(each, machine) for each in told.ended_leases],
         embargo_until_ms=told.embargo_until_ms,
@@ -499,7 +498,7 @@ def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:
     """What happens to a resource that is in use, as the end of a sentence."""
     if resource.cleanup is None:
         return "" if told.kept_ms is None else "; it was kept, so it is not cleaned"
-    if other := next((each for each in told.obstacles if each.kind not in {"lease", "released"}), None):
+    if other := next((each for each in told.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last one it is not cleaned, because {description_of(other)}"
     when = "as soon as" if resource.grace_ended else f"{_span(grace_ms)} after"
     ordered = ", by an operator's order" if resource.grace_ended else ""
@@ -530,19 +529,15 @@ def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_m
         return f"{since}, and being cleaned by {resource.claim.executor} (attempt {resource.claim.attempt}){before}"
     if resource.state is ResourceState.DEAD_LETTER:
         return f"{since}; {counted(resource.failures, 'attempt')} to clean it failed, and it waits for an operator"
-    found = [each for each in told.obstacles if each.kind not in PROGRESS_OBSTACLES]
-    first = min(found, key=lambda each: each.kind not in LASTING_OBSTACLES, default=None)
+    found = [each for each in told.obstacles if each.kind not in REPEATED]  # `progress` tells of those
+    first = min(found, key=lambda each: each.kind.ended_by is not EndedBy.PERSON, default=None)
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
         since = f"{since}; {progress_of(resource, told.answer)}"
     until = f", for {_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
-    return f"{since}; not cleaned{'' if first.kind == 'kept' else ' yet'} because {description_of(first)}{until}"
+    return f"{since}; not cleaned{'' if first.kind is Wait.KEPT else ' yet'} because {description_of(first)}{until}"
 
 
 def _span(span_ms: int) -> str:
     return format_remaining(max(0, span_ms))
-
-
-def _obstacle_message(obstacle: Obstacle) -> resource_pb2.Obstacle:
-    return message_of(resource_pb2.Obstacle, obstacle, description=description_of(obstacle))

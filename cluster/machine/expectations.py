@@ -8,16 +8,12 @@ answer.
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import kinds, obstacles, resources
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import LIVE, Resource
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.state import State
-
-_OF_HANDLER = frozenset({"breaker", "unknown_handler", "handler_disabled", "no_worker"})
-"""Kinds that count only once nothing else is in the way: the handler may well work again by then."""
-_IGNORED = frozenset({"lease", "released", "straggler", "sweep"})
-"""Kinds that another obstacle covers, or that take no time."""
 
 
 def expected_end(state: State, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
@@ -26,21 +22,21 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     `of_node`: one that the state does not know, such as a missing worker.
     """
     if resource.claim is not None and resource.key not in state.pending_verdicts.rows:
-        return Obstacle("claim", "it is being cleaned", max(1, resource.due_ms))
+        return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))
     is_live = resource.state is LIVE
     # A lease that nobody touches expires, so the brakes will apply.
     found = obstacles.of(state, replace(resource, ends=None) if is_live else resource, sweep_behind=False)
-    ahead = [each for each in (*found, of_node) if each is not None and each.kind not in _IGNORED]
+    ahead = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
     if is_live:
         ahead.append(end_by_leases(state, resource))
-    ahead = [each for each in ahead if each.kind not in _OF_HANDLER] or ahead
-    if lasting := next((each for each in ahead if not each.until_ms or each.kind in obstacles.ASKING), None):
+    ahead = [each for each in ahead if each.kind.ended_by is not EndedBy.HANDLER] or ahead  # it may recover first
+    if lasting := next((each for each in ahead if not each.ends_ms), None):
         return Obstacle(lasting.kind, lasting.description, advice=lasting.advice)
-    due = Obstacle("due", "it waits for its turn", max(1, resource.due_ms))
+    due = Obstacle(Wait.DUE, "it waits for its turn", max(1, resource.due_ms))
     last = max(ahead, key=lambda each: each.until_ms, default=due)
-    return (
-        Obstacle("hold", _then_grace(state, resource, "its hold ends"), last.until_ms) if last.kind == "hold" else last
-    )
+    if last.kind is Wait.HOLD:
+        return Obstacle(Wait.HOLD, _then_grace(state, resource, "its hold ends"), last.until_ms)
+    return last
 
 
 def end_by_leases(state: State, resource: Resource) -> Obstacle:
@@ -49,11 +45,11 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
     ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
     if (of_lease := kinds.of(state, last)) is kinds.TICKET:
-        kind, event = "ticket", "its ticket ends"
+        kind, event = Wait.TICKET, Wait.TICKET.words
     elif of_lease is kinds.HEARTBEAT:
-        kind, event = "lease", f"{last.holder} stops renewing its lease"
+        kind, event = Wait.LEASE, f"{last.holder} stops renewing its lease"
     else:
-        kind, event = "timer", f"the timer of {last.holder} ends"
+        kind, event = Wait.TIMER, f"the timer of {last.holder} ends"
     return Obstacle(
         kind, _then_grace(state, resource, event), resources.grace_ends_ms(state, resource, deadline_ms + 1)
     )

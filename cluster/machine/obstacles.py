@@ -3,7 +3,7 @@
 A claim is refused for the first of these:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. It has a hold.
-3. A pause, a brake or a quarantine stops its namespace, or a brake may be about to: see `Stop`.
+3. A pause, a brake or a quarantine stops its namespace, or a brake may be about to: see `_stops_in`.
 4. The sweep is behind, at a feature level without a fair sweep.
 5. The circuit breaker of its handler is open.
 
@@ -14,12 +14,11 @@ changes the state. Callers pass in `sweep.blocks_all`, because the sweep depends
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from enum import Enum, auto
 from itertools import chain, takewhile
-from typing import assert_never
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import brakes, keeps, kinds, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
@@ -42,58 +41,31 @@ from garbagetruck.cluster.machine.operations import ClaimCleanup
 from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
-
-class Stop(Enum):
-    """An obstacle that concerns a whole namespace. `explain` shows them in this order."""
-
-    CLUSTER_PAUSE = auto()
-    NAMESPACE_PAUSE = auto()
-    QUARANTINE = auto()
-    BRAKE = auto()
-    BRAKE_RELEASED = auto()
-    """The namespace's brake was just released, and holders may still return."""
-    FLEET_BRAKE = auto()
-    """The fleet's brake is engaged, or was just released."""
-    RETIMING = auto()
-    """A new minimum grace has not reached all orphans yet."""
-    UNSWEPT = auto()
-    """Expiries that are not swept yet may engage a brake."""
-
-
 _RETIMING = "the namespace's new minimum grace is still being applied"
 _UNSWEPT = "expiries are still being swept, and may engage a brake that holds it"
-_BRAKES = (Stop.BRAKE, Stop.BRAKE_RELEASED, Stop.FLEET_BRAKE, Stop.UNSWEPT)
-"""These hold only the orphans that `brakes.concerns`. The other stops hold every cleanup."""
 
 
-def _stops_in(state: State, namespace: Namespace) -> list[Stop]:
-    """The stops in force, in the order in which they refuse a claim: those with a retry delay come last."""
+def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True) -> list[Wait]:
+    """What stops a whole namespace. The brakes hold only the orphans that `brakes.concerns`."""
     stops = []
-    if state.cleanups_paused:
-        stops.append(Stop.CLUSTER_PAUSE)
-    if namespace.paused:
-        stops.append(Stop.NAMESPACE_PAUSE)
-    if namespace.brake_engaged:
-        stops.append(Stop.BRAKE)
-    if brakes.fleet_holds(state, namespace):
-        stops.append(Stop.FLEET_BRAKE)
+    if state.cleanups_paused or namespace.paused:
+        stops.append(Wait.PAUSED)
     if quarantine_left_ms(state) is not None:
-        stops.append(Stop.QUARANTINE)
-    if not namespace.brake_engaged and namespace.cleanups_not_before_ms > state.clock_ms:
-        stops.append(Stop.BRAKE_RELEASED)
-    if namespace.name in state.retimings.rows:
-        stops.append(Stop.RETIMING)
-    if not stops and state.features.fair_sweep and brakes.may_engage(state, namespace):
-        stops.append(Stop.UNSWEPT)
+        stops.append(Wait.RESTORED)
+    if with_brakes and (namespace.brake_engaged or namespace.cleanups_not_before_ms > state.clock_ms):
+        stops.append(Wait.BRAKE)
+    if with_brakes and brakes.fleet_holds(state, namespace):
+        stops.append(Wait.FLEET_BRAKE)
+    may_brake = with_brakes and not stops and state.features.fair_sweep
+    if namespace.name in state.retimings.rows or (may_brake and brakes.may_engage(state, namespace)):
+        stops.append(Wait.SWEEP)
     return stops
 
 
-def _stops_of(state: State, resource: Resource) -> list[Stop]:
+def _stops_of(state: State, resource: Resource) -> list[Wait]:
     """The stops of its namespace that hold this resource."""
-    stops = _stops_in(state, state.namespaces.rows[resource.namespace])
-    if not stops or brakes.concerns(state, resource):
-        return stops
-    return [each for each in stops if each not in _BRAKES]
+    stops = _stops_in(state, namespace := state.namespaces.rows[resource.namespace])
+    return stops if not stops or brakes.concerns(state, resource) else _stops_in(state, namespace, with_brakes=False)
 
 
 # -- Claims ------------------------------------------------------------------------------------------------------------
@@ -111,7 +83,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := _stops_of(state, resource):
-        return _refusal(state, state.namespaces[resource.namespace], stops[0])
+        return _refusal(state, state.namespaces[resource.namespace], stops)
     if sweep_behind:
         # The brake has not seen all expiries yet, so nobody knows whether this orphan is one of very many.
         return Refused(Reason.SWEEP_BEHIND, "expiries are still being swept", retry_after_ms=0)
@@ -123,19 +95,19 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     return brakes.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
-def _refusal(state: State, namespace: Namespace, stop: Stop) -> Refused:
-    if stop is Stop.QUARANTINE:
-        left_ms = quarantine_left_ms(state) or 0
+def _refusal(state: State, namespace: Namespace, stops: list[Wait]) -> Refused:
+    """It has a retry delay only if no stop waits for a person."""
+    if Wait.PAUSED in stops or Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged):
+        return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
+    if (left_ms := quarantine_left_ms(state)) is not None:
         why = (
             f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
         )
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=left_ms)
-    if stop in (Stop.RETIMING, Stop.UNSWEPT):
-        return Refused(Reason.SWEEP_BEHIND, _RETIMING if stop is Stop.RETIMING else _UNSWEPT, retry_after_ms=0)
-    if stop is Stop.BRAKE_RELEASED:
+    if Wait.BRAKE in stops:
         why = f"namespace {namespace.name!r} waits for holders that may still come back"
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=namespace.cleanups_not_before_ms - state.clock_ms)
-    return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
+    return Refused(Reason.SWEEP_BEHIND, _RETIMING if namespace.name in state.retimings else _UNSWEPT, retry_after_ms=0)
 
 
 # -- The leader's choice -----------------------------------------------------------------------------------------------
@@ -143,10 +115,10 @@ def _refusal(state: State, namespace: Namespace, stop: Stop) -> Refused:
 
 def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
     """The ready queues of a namespace whose first cleanup no stop holds. The caller checks sweep and breakers."""
-    queues, stops = state.ready.queues(name, host), _stops_in(state, state.namespaces[name])
-    if not stops:
+    queues, namespace = state.ready.queues(name, host), state.namespaces[name]
+    if not _stops_in(state, namespace):
         return list(queues)
-    if any(each not in _BRAKES for each in stops):
+    if _stops_in(state, namespace, with_brakes=False):
         return []  # no resource has to be decoded
     return [each for each in queues if next(unstopped(state, name, each, host), None) is not None]
 
@@ -161,23 +133,21 @@ def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator
 
 # -- Previews and `explain` --------------------------------------------------------------------------------------------
 
-PASSING = frozenset({"lease", "claim", "straggler", "sweep"})
-"""Kinds that a preview ignores: the row is there because it ends, or the cleanup may take effect anyway."""
-ASKING = frozenset({AnswerKind.NOT_YET.value, AnswerKind.ACCEPTED.value})
-"""Kinds that do not end at `until_ms`: the handler is asked again then, and its answer is unknown."""
-
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
     """One reason why a resource is not cleaned now."""
 
-    kind: str
+    kind: Wait
     description: str
     until_ms: int = 0
     """When it ends by itself, in cluster time; 0: it does not."""
-    since_ms: int = 0
-    """When it began; 0: not known."""
     advice: tuple[str, ...] = ()
+
+    @property
+    def ends_ms(self) -> int:
+        """`until_ms`, unless the backend is only asked again then."""
+        return 0 if self.kind.ended_by is EndedBy.BACKEND else self.until_ms
 
 
 def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
@@ -186,14 +156,13 @@ def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obst
     yield from _imposed(state, resource)
     late_until_ms = resources.late_attempts_end_ms(state, resource)
     if resource.holds and late_until_ms:  # the operator who placed the hold believes the target to be safe
-        yield Obstacle("straggler", "an attempt from before the hold has failed, and may still land", late_until_ms)
+        yield Obstacle(Wait.STRAGGLER, "an attempt from before the hold has failed, and may still land", late_until_ms)
 
 
 def held_back(state: State, resource: Resource, until_ms: int) -> Obstacle | None:
     """The first obstacle that lasts beyond `until_ms`, or None."""
     found = of(state, resource, sweep_behind=False)  # a preview ignores the sweep
-    lasting = (each for each in found if each.kind in ASKING or not 0 < each.until_ms <= until_ms)
-    return next((each for each in lasting if each.kind not in PASSING), None)
+    return next((each for each in found if each.kind not in PASSING and not 0 < each.ends_ms <= until_ms), None)
 
 
 def postponed_ms(state: State, resource: Resource, until_ms: int) -> int:
@@ -205,24 +174,23 @@ def _imposed(state: State, resource: Resource) -> Iterator[Obstacle]:
     """The obstacles that do not follow from the resource's state: a keep, holds, stops, and a breaker."""
     kept = state.kept.get(resource.key)
     if kept is not None:
-        yield Obstacle("kept", f"{kept.holder} made it permanent: it is never cleaned")
+        yield Obstacle(Wait.KEPT, f"{kept.holder} made it permanent: it is never cleaned")
     elif state.keeps.rows or state.blocked.rows:
         yield from _remembered(state, resource)
     for hold in resource.holds:
         yield _held(state, resource, hold)
-    for stop in sorted(_stops_of(state, resource), key=lambda each: each.value):
-        yield _describe(state, resource, stop)
+    yield from _stopped(state, resource)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
-        yield Obstacle("breaker", f"the breaker of handler {resource.cleanup.handler!r} is open: its attempts fail")
+        yield Obstacle(Wait.BREAKER, f"the breaker of handler {resource.cleanup.handler!r} is open: its attempts fail")
 
 
 def _held(state: State, resource: Resource, hold: Hold) -> Obstacle:
     """A hold that ends by itself is an obstacle until the grace after it is over."""
     name, reason = f"hold {hold.id!r}{hold.actor and ' by '}{hold.actor}", hold.reason or "no reason given"
     if (until_ms := dict(resource.hold_ends).get(hold.id)) is None:
-        return Obstacle("hold", f"{name} forbids it: {reason}")
+        return Obstacle(Wait.HOLD, f"{name} forbids it: {reason}")
     return Obstacle(
-        "hold", f"{name} forbids it for a time: {reason}", resources.grace_ends_ms(state, resource, until_ms)
+        Wait.HOLD, f"{name} forbids it for a time: {reason}", resources.grace_ends_ms(state, resource, until_ms)
     )
 
 
@@ -232,61 +200,55 @@ def _remembered(state: State, resource: Resource) -> Iterator[Obstacle]:
     if keeps.surrounds_keeps(state, resource) or (resource.key in state.blocked.rows and not unkeeps):
         why = "its target contains something that was kept"
         remedy = f"erase all of it with `{UNKEEP}`, or give it up with `resource forget`"
-        yield Obstacle("contains_kept", f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
+        yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
     elif unkeeps:
-        yield Obstacle("sweep", "the keeps within its target are still being taken back")
+        yield Obstacle(Wait.SWEEP, "the keeps within its target are still being taken back")
     elif 0 < len(keeps.kept_targets(state, resource)) == len(resource.cleanups_left):
-        yield Obstacle("kept", f"its target was kept before, and only `{UNKEEP}` takes that back", advice=(UNKEEP,))
+        yield Obstacle(Wait.KEPT, f"its target was kept before, and only `{UNKEEP}` takes that back", advice=(UNKEEP,))
 
 
-def _describe(state: State, resource: Resource, stop: Stop) -> Obstacle:
+def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
     def until(ends_ms: int) -> int:
         return min(ends_ms, brakes.limit_ms(state, resource) or ends_ms)
 
-    namespace = state.namespaces[resource.namespace]
+    namespace, stops = state.namespaces[resource.namespace], _stops_of(state, resource)
     own, released = f"the brake of namespace {namespace.name!r}", "was released, and holders may still come back"
-    match stop:
-        case Stop.CLUSTER_PAUSE:
-            reason = sentences.read_pause_reason(state.cleanups_pause_reason)
-            return Obstacle("paused", f"cleanups of the whole cluster are paused: {reason}")
-        case Stop.NAMESPACE_PAUSE:
-            return Obstacle("paused", f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
-        case Stop.QUARANTINE:
-            ends_ms = 0 if state.cleanups_paused else state.clock_ms + (quarantine_left_ms(state) or 0)
-            why = "the cluster was restored, and waits for holders it may not know of any more"
-            return Obstacle("restored", why, ends_ms)
-        case Stop.BRAKE:
-            ends_ms = brakes.ends_ms(state, namespace.name)
-            reason = sentences.read_brake_reason(namespace.brake_reason)
-            return Obstacle("brake", f"{own} is engaged: {reason}", until(ends_ms))
-        case Stop.BRAKE_RELEASED:
-            return Obstacle("brake", f"{own} {released}", until(namespace.cleanups_not_before_ms))
-        case Stop.FLEET_BRAKE:
-            assert state.fleet is not None, "a brake that holds exists"
-            how = "is engaged: too many holders stopped renewing" if state.fleet.engaged else released
-            ends_ms = brakes.ends_ms(state, brakes.FLEET) if state.fleet.engaged else state.fleet.cleanups_not_before_ms
-            return Obstacle("fleet_brake", f"the brake of the whole fleet {how}", until(ends_ms))
-        case Stop.RETIMING:
-            return Obstacle("sweep", _RETIMING)
-        case Stop.UNSWEPT:
-            return Obstacle("sweep", _UNSWEPT)
-        case _:
-            assert_never(stop)
+    if state.cleanups_paused:
+        reason = sentences.read_pause_reason(state.cleanups_pause_reason)
+        yield Obstacle(Wait.PAUSED, f"cleanups of the whole cluster are paused: {reason}")
+    if namespace.paused:
+        yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
+    if Wait.RESTORED in stops:
+        ends_ms = 0 if state.cleanups_paused else state.clock_ms + (quarantine_left_ms(state) or 0)
+        yield Obstacle(
+            Wait.RESTORED, "the cluster was restored, and waits for holders it may not know of any more", ends_ms
+        )
+    if Wait.BRAKE in stops and namespace.brake_engaged:
+        reason = sentences.read_brake_reason(namespace.brake_reason)
+        yield Obstacle(Wait.BRAKE, f"{own} is engaged: {reason}", until(brakes.ends_ms(state, namespace.name)))
+    elif Wait.BRAKE in stops:
+        yield Obstacle(Wait.BRAKE, f"{own} {released}", until(namespace.cleanups_not_before_ms))
+    if Wait.FLEET_BRAKE in stops and state.fleet is not None:
+        how = "is engaged: too many holders stopped renewing" if state.fleet.engaged else released
+        ends_ms = brakes.ends_ms(state, brakes.FLEET) if state.fleet.engaged else state.fleet.cleanups_not_before_ms
+        yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", until(ends_ms))
+    if Wait.SWEEP in stops:
+        yield Obstacle(Wait.SWEEP, _RETIMING if namespace.name in state.retimings else _UNSWEPT)
 
 
 def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
     if resource.cleanup is None:
-        yield Obstacle("no_cleanup", "no cleanup is registered")
+        yield Obstacle(Wait.NO_CLEANUP, "no cleanup is registered")
     if resource.ends is not None and resource.ends.relied_until_ms >= max(1, state.clock_ms):
         why = "somebody else released a lease on which its holder may still rely"
-        yield Obstacle("released", why, resource.ends.relied_until_ms)
+        yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
             yield _leased(state, [state.leases[each] for each in resource.leases])
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
             why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
-            yield Obstacle("grace", "an operator ended its grace" if resource.grace_ended else why, resource.due_ms)
+            yield Obstacle(Wait.GRACE, "an operator ended its grace" if resource.grace_ended else why, resource.due_ms)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:
             yield _waiting(state, resource)
         case ResourceState.CLAIMED:
@@ -295,14 +257,14 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
             finding = state.pending_verdicts.get(resource.key)
             if finding is not None:
                 said = f"{finding.actor} said that it is {finding.verdict} ({finding.reason})"
-                yield Obstacle("finished", f"{said}, which takes effect when the claim ends")
-            yield Obstacle("claim", f"{made.executor} is cleaning it (attempt {made.attempt})", made.deadline_ms)
+                yield Obstacle(Wait.FINISHED, f"{said}, which takes effect when the claim ends")
+            yield Obstacle(Wait.CLAIM, f"{made.executor} is cleaning it (attempt {made.attempt})", made.deadline_ms)
         case ResourceState.DEAD_LETTER:
             awaits = resource.revival is Revival.AWAITED
             then = "it is tried once more when its handler works" if awaits else "an operator has to decide"
-            yield Obstacle("dead_letter", f"its attempts are used up, {then}: {resource.last_error}")
+            yield Obstacle(Wait.DEAD_LETTER, f"its attempts are used up, {then}: {resource.last_error}")
         case _ if sweep_behind:
-            yield Obstacle("sweep", "leases that are over are still being swept")
+            yield Obstacle(Wait.SWEEP, "leases that are over are still being swept")
         case _:
             pass
 
@@ -314,7 +276,7 @@ def _leased(state: State, leases: list[Lease]) -> Obstacle:
     for kind, count in sorted(counts.items()):
         parts.append(f"{counted(count, kind)}, until {'it ends' if count == 1 else 'they end'}")
     last_ms = max(lease_deadline_ms(state, each) or 0 for each in leases)
-    return Obstacle("lease", f"it is protected by {'; and by '.join(parts)}", last_ms)
+    return Obstacle(Wait.LEASE, f"it is protected by {'; and by '.join(parts)}", last_ms)
 
 
 def _waiting(state: State, resource: Resource) -> Obstacle:
@@ -322,10 +284,10 @@ def _waiting(state: State, resource: Resource) -> Obstacle:
     answer = state.answers.get(resource.key)
     if answer is None:
         return Obstacle(
-            "backoff", f"its last attempt failed, the next one waits: {resource.last_error}", resource.due_ms
+            Wait.BACKOFF, f"its last attempt failed, the next one waits: {resource.last_error}", resource.due_ms
         )
     detail = "accepted, and not done yet" if answer.kind is AnswerKind.ACCEPTED else "the backend asked to wait"
-    return Obstacle(answer.kind.value, f"{detail}: {answer.because}", resource.due_ms, answer.since_ms)
+    return Obstacle(Wait(answer.kind), f"{detail}: {answer.because}", resource.due_ms)
 
 
 # -- The quarantine after a restore (I9) -------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import DAY_MS, HOUR_MS
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
@@ -146,7 +147,9 @@ async def resume(visit: Visit, *, release_brake: bool = False) -> Plan:
 
 def _is_spared(cleanup: Any) -> bool:
     """Whether it deletes nothing after a resume. A kept target spares only its own step."""
-    return cleanup.blocked_by in ("hold", "contains_kept") or (cleanup.blocked_by == "kept" and not cleanup.steps)
+    return cleanup.blocked_by in (Wait.HOLD, Wait.CONTAINS_KEPT) or (
+        cleanup.blocked_by == Wait.KEPT and not cleanup.steps
+    )
 
 
 async def close_breaker(visit: Visit) -> Plan:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.space import Space, merged
+from garbagetruck.base.waits import REPEATED, EndedBy, Wait, ended_by
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.rendering import link, word
@@ -24,22 +25,39 @@ ANSWER_WAIT_S = 2.0
 """How long a page waits for the leader or the storage."""
 WITHIN_DEFAULT = "7d"
 
+BRAKED = "What the silent holders used is safe for now. Mend their network, or release the brake if they are gone."
 NOTICES = {
-    "fleet_brake": ("bad", "The fleet's brake holds cleanups back", "release-brake", "Release the brake"),
-    "brake": ("bad", "A brake holds cleanups back", "release-brake", "Release the brake"),
-    "restored": ("warn", "The cluster was restored", "", ""),
-    "paused": ("warn", "Cleanups are paused", "resume", "Resume"),
-    "breaker": ("warn", "A handler keeps failing", "close-breaker", "Close the breaker"),
-    "no_worker": ("warn", "Cleanups wait for a worker", "", ""),
-    "holder_refused": ("warn", "Holders were not allowed to renew", "", ""),
-    "dead_letter": ("warn", "Some cleanups have failed for good", "", ""),
-    "contains_kept": ("warn", "Some orphans stay, because they contain a keep", "", ""),
-    "finds_nothing": ("warn", "Cleanups find nothing to delete", "", ""),
-    "not_yet": ("note", "Some cleanups are put off", "", ""),
+    Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
+    Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
+    Wait.RESTORED: ("The cluster was restored", "Nothing is deleted yet. Let your programs lease again what they use."),
+    Wait.PAUSED: ("Cleanups are paused", "No deletion begins there until somebody resumes."),
+    Wait.BREAKER: (
+        "A handler keeps failing",
+        "Its targets stay. Mend the cause, and the cleanups go on by themselves.",
+    ),
+    Wait.NO_WORKER: ("Cleanups wait for a worker", "Their targets stay in place. Start a worker for this handler."),
+    Wait.HOLDER_REFUSED: (
+        "Holders were not allowed to renew",
+        "Their resources are held, so nothing is lost. Correct their grants or certificates.",
+    ),
+    Wait.DEAD_LETTER: (
+        "Some cleanups have failed for good",
+        "A dead letter is a cleanup that has failed for good, so its target may still exist.",
+    ),
+    Wait.CONTAINS_KEPT: (
+        "Some orphans stay, because they contain a keep",
+        "Nothing in them is deleted. Erase each as a whole, or forget it.",
+    ),
+    Wait.NOT_YET: ("Some cleanups are put off", ""),
+    "finds_nothing": (
+        "Cleanups find nothing to delete",
+        "The real data may be piling up elsewhere. Check their targets.",
+    ),
 }
-"""By `CleanupNotice.kind`: its level, its title, and the action that ends it, with a label."""
-OF_HANDLERS = ("no_worker", "unknown_handler", "handler_disabled")
-"""The notices that the page of handlers explains."""
+"""By `CleanupNotice.kind`: its title; and what it means for the data, and what to do."""
+OF_BRAKES, OF_HANDLERS = ended_by(EndedBy.BRAKE), ended_by(EndedBy.HANDLER)
+ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
+ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
 LEVELS = ("bad", "warn", "note")
 EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
@@ -60,8 +78,7 @@ class Problem(NamedTuple):
     description: str
     link: str
     label: str
-    kind: str = ""
-    """That of its notice, if the page's advice for that kind applies."""
+    meaning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +143,9 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
     for each in (*status.held_back, *status.finds_nothing):
         if namespace and each.namespace not in ("", namespace):
             continue
-        level, title, action, label = NOTICES.get(each.kind, ("warn", "Cleanups are held back", "", ""))
+        title, meaning = NOTICES.get(each.kind, ("Cleanups are held back", ""))
+        action, label = ACTIONS.get(each.kind, ("", ""))
+        level = "bad" if each.kind in OF_BRAKES else "note" if each.kind in REPEATED else "warn"
         if action and each.go_on:
             way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
         elif each.kind in OF_HANDLERS:
@@ -134,9 +153,9 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         elif each.kind == "finds_nothing":
             way = link("/events", ns=each.namespace, type="cleanup done"), "Show the targets"
         else:
-            view = "dead letter" if each.kind == "dead_letter" else "due"
+            view = "dead letter" if each.kind == Wait.DEAD_LETTER else "due"
             way = link("/cleanups", ns=each.namespace, view=view), "Show the cleanups"
-        found.append(Problem(level, title, each.description, *way, each.kind if each.go_on or not action else ""))
+        found.append(Problem(level, title, each.description, *way, meaning if each.go_on or not action else ""))
     if status.oldest_overdue_ms > OVERDUE_MS_MAX:
         late = f"one has been due for {format_remaining(status.oldest_overdue_ms)}, so its target still takes up space"
         found.append(Problem("warn", "Cleanups are late", late, "/cleanups?view=due", "Show what they wait for"))
@@ -224,7 +243,7 @@ def _state_of(handler: Any) -> tuple[str, str]:
 
 async def resource(visit: Visit) -> Context:
     story = await visit.call("ResourceService.Explain", namespace=visit.get("ns"), resource=visit.get("name"))
-    it, contains_kept = story.resource, any(each.kind == "contains_kept" for each in story.obstacles)
+    it, contains_kept = story.resource, any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
     has_work = bool(it.target) and not (it.kept_by or contains_kept)
     actions = allowed_actions(state, has_failed=bool(it.last_error), has_work=has_work, is_held=bool(it.holds))

@@ -17,6 +17,7 @@ from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
+from garbagetruck.base.waits import REPEATED, Wait
 from garbagetruck.cluster.machine.queries import fold
 from garbagetruck.v1 import event_pb2
 
@@ -45,6 +46,7 @@ def templates() -> "Environment":
         lstrip_blocks=True,
     )
     environment.globals.update(link=link, resource_link=resource_link)
+    environment.globals.update(Wait=Wait, REPEATED=REPEATED, wait_words={each: each.words for each in Wait})
     environment.filters.update(
         number="{:,}".format, counted=counted, span=_span, moment=moment, named=_named, curve=_curve, item=_item
     )

@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import TICKET_HOLDER, BrakeSettings, EventType, ReportResult, Resource
@@ -116,7 +117,7 @@ def test_lasting_obstacle_has_no_time():
 
 
 def test_missing_worker_counts_only_once_it_is_due():
-    log, missing = MachineDriver().begin(), Obstacle("no_worker", "none is there")
+    log, missing = MachineDriver().begin(), Obstacle(Wait.NO_WORKER, "none is there")
     orphan(log)
     assert end(log, of_node=missing) == ("grace", 501)
     log.outlast(500)

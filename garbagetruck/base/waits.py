@@ -1,0 +1,60 @@
+"""The reasons why a resource is not cleaned now. The API sends their values, and a newer node may send others."""
+
+from enum import Enum, StrEnum
+from typing import Self
+
+EndedBy = Enum("EndedBy", "HOLDER ROUTINE ATTEMPT RETRY BACKEND HANDLER BRAKE QUARANTINE PERSON")
+"""Who or what ends a wait. `ROUTINE` is the cluster's normal work, and `ATTEMPT` one that may still take effect."""
+
+
+class Wait(StrEnum):
+    """A reason, with what ends it, and with its words for a table. Without words, a table shows the description."""
+
+    ended_by: EndedBy
+    words: str
+
+    def __new__(cls, value: str, ended_by: EndedBy = EndedBy.PERSON, words: str = "") -> Self:
+        wait = str.__new__(cls, value)
+        wait._value_, wait.ended_by, wait.words = value, ended_by, words
+        return wait
+
+    LEASE = "lease", EndedBy.HOLDER, "stays while in use"
+    TIMER = "timer", EndedBy.HOLDER, "its timer ends"
+    TICKET = "ticket", EndedBy.HOLDER, "its ticket ends"
+    RELEASED = "released", EndedBy.HOLDER
+    GRACE = "grace", EndedBy.ROUTINE, "its grace ends"
+    SWEEP = "sweep", EndedBy.ROUTINE
+    DUE = "due", EndedBy.ROUTINE, "waits for its turn"
+    CLAIM = "claim", EndedBy.ROUTINE, "is being cleaned"
+    STRAGGLER = "straggler", EndedBy.ATTEMPT
+    FINISHED = "finished", EndedBy.ATTEMPT
+    BACKOFF = "backoff", EndedBy.RETRY, "waits for the next attempt"
+    GOES_ON = "goes_on", EndedBy.RETRY
+    NOT_YET = "not_yet", EndedBy.BACKEND
+    ACCEPTED = "accepted", EndedBy.BACKEND
+    BREAKER = "breaker", EndedBy.HANDLER, "waits for a breaker"
+    UNKNOWN_HANDLER = "unknown_handler", EndedBy.HANDLER, "waits for its handler"
+    HANDLER_DISABLED = "handler_disabled", EndedBy.HANDLER, "waits for its handler"
+    NO_WORKER = "no_worker", EndedBy.HANDLER, "waits for a worker"
+    BRAKE = "brake", EndedBy.BRAKE, "waits for a brake"
+    FLEET_BRAKE = "fleet_brake", EndedBy.BRAKE, "waits for a brake"
+    RESTORED = "restored", EndedBy.QUARANTINE
+    PAUSED = "paused", EndedBy.PERSON, "waits for a pause to end"
+    HOLD = "hold", EndedBy.PERSON, "waits for a hold to end"
+    HOLDER_REFUSED = "holder_refused", EndedBy.PERSON
+    DEAD_LETTER = "dead_letter", EndedBy.PERSON, "waits for an operator"
+    KEPT = "kept", EndedBy.PERSON, "never: it is kept"
+    CONTAINS_KEPT = "contains_kept", EndedBy.PERSON, "contains something kept"
+    NO_CLEANUP = "no_cleanup", EndedBy.HOLDER, "has no cleanup"
+
+
+def ended_by(*causes: EndedBy) -> frozenset[Wait]:
+    return frozenset(each for each in Wait if each.ended_by in causes)
+
+
+PASSING = frozenset({Wait.LEASE, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
+"""These move no expected end: another reason covers them, they take no time, or the cleanup takes effect anyway."""
+PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
+"""Nothing is meant to be deleted."""
+ROUTINE, REPEATED = ended_by(EndedBy.ROUTINE), ended_by(EndedBy.RETRY, EndedBy.BACKEND)
+"""Nobody has to hear of the first. With the second, the handler is called again."""
