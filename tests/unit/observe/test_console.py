@@ -195,7 +195,7 @@ async def test_forgetting_leaves_the_target(site):
 
 async def test_holders_page_sorts_by_silence_and_ends_leases(site):
     fill(site, range(300))
-    await site.lease("a", holder="quiet")
+    await site.lease("a", holder="quiet", renewed=True)
     site.wait(50_000)
     quiet, busy = (await site.get("/holders")).links("/do/end-leases")
     assert quiet.endswith("quiet")
