@@ -282,6 +282,23 @@ async def test_tickets_pass_between_languages_and_grants(run, cluster):
     assert again.startswith("GONE ")
 
 
+async def test_i12_ticket_admits_its_receiver_past_quotas(run, cluster):
+    ticket, path = ticket_of_python(cluster, grace=0)
+    body = """
+        const truck = await connect();
+        say(await failure(truck.acquire("taken/a", { ttlMs: 1000 })));
+        say(await takeOver(given.ticket, async (file) => (await truck.getLease(file.lease)).kind));
+    """
+    with cluster.operator.session():
+        cluster.command("namespace", "set", "--leases-max=1", "--sessions-max=1")
+        try:
+            refused, kind = await run(body, "taker", ticket=ticket)
+        finally:
+            cluster.command("namespace", "set", "--leases-max=2000000", "--sessions-max=200000")
+    assert (refused.split()[0], kind) == ("QUOTA_EXCEEDED", "heartbeat")
+    await until_gone(path)
+
+
 @pytest.mark.long
 async def test_i1_use_of_a_part_protects_the_folder(started, cluster):
     body = """

@@ -145,6 +145,15 @@ def test_reader_hides_no_trial(site):
     assert site.left() == sorted([*PHOTOS, "back.jpg"])
 
 
+def test_heartbeat_of_the_importer_is_no_trial(site):
+    site.plant(*PHOTOS, "lost.jpg")
+    site.refer(*PHOTOS)
+    site.scan("--references used --import-file garbage --name 'up/{name}'")
+    site.truck.acquire("up/lost.jpg", ttl="30d", cleanup="file:path=lost.jpg", renewed=True)
+    site.run("resource import garbage")
+    assert [each.kind for each in site.truck.list_leases()] == ["heartbeat", "timer"]
+
+
 def test_fresh_copy_with_old_times_is_young(site, monkeypatch):
     monkeypatch.setattr(scan, "time", time)
     site.plant("../backup/a", days=90)
