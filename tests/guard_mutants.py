@@ -9,6 +9,10 @@ async def _nothing(*_):
     return None
 
 
+async def _yes(*_):
+    return True
+
+
 def _only_the_leaf(shown, trusted):
     from garbagetruck.cluster.access.chains import Chain, link_of
 
@@ -55,6 +59,26 @@ MUTANTS = {
         "cluster.machine.comebacks.admits",
         lambda *_: False,
         "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
+    ),
+    "an-untracked-keep-records-nothing": (
+        "client.temporary.leasing.Leasing.keep",
+        _nothing,
+        "integration/temporary/test_blocks.py::test_i14_untracked_thing_is_kept_under_its_path",
+    ),
+    "a-link-leaves-its-folder-unheld": (
+        "client.temporary.places.places_on_the_way",
+        lambda _: (),
+        "integration/temporary/test_places.py::test_i1_use_holds_both_ends_of_a_link",
+    ),
+    "a-remembered-folder-is-still-the-root": (
+        "client.temporary.places.seen_root",
+        lambda _: None,
+        "integration/temporary/test_places.py::test_i16_new_things_follow_a_root_that_was_copied",
+    ),
+    "keep-as-renames-what-others-hold": (
+        "client.temporary.leasing.Leasing.is_alone",
+        _yes,
+        "integration/temporary/test_keep_as.py::test_i1_what_another_claims_stays_where_it_is[use]",
     ),
     "scan-trusts-its-parser": (
         "cli.scan.mentions.Mentions.place_of",

@@ -73,7 +73,7 @@ class Registration:
         self.ticket = ""
         """Of the latest block that had one. While it is open, no alarm or quota refuses a session."""
         self.stream = Stream(caller, state)
-        self.owed: list[Callable[[float], Awaitable[None]]] = []
+        self.owed: list[Callable[[float], Awaitable[object]]] = []
         """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
         self.on_restore: Callable[[], None] = lambda: None
         """Called once a restored cluster has the session's leases again."""

@@ -205,7 +205,7 @@ class Session(Openable):
         """As `lease`, for the blocks of temporary things."""
         return Block(self._caller, self._holdings, asked, keep_resource=False)
 
-    def owe(self, call: Callable[[float], Awaitable[None]]) -> None:
+    def owe(self, call: Callable[[float], Awaitable[object]]) -> None:
         """Have heartbeats repeat a call until it succeeds. It takes its timeout."""
         self._registration.owed.append(call)
         self._state.hurry()

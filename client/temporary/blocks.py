@@ -202,7 +202,6 @@ class Temporary(ShortTracebacks, ABC):
         place = self._entered_place()
         if self._block is not None:
             await self._keep_by_lease(self._block.lease, timeout)
-            self._leasing.note_keep(place, self._ticket, self._block.lease.fencing_token, self._block.lease.id)
         elif place.root or place.mount:
             try:
                 await self._leasing.keep(place, self._ticket, timeout)
@@ -212,10 +211,19 @@ class Temporary(ShortTracebacks, ABC):
         self._is_kept = True
 
     async def _keep_by_lease(self, lease: Lease, timeout: float | None) -> None:
-        if not lease.lost.is_set():
-            with suppress(LeaseEnded, LeaseNotFound):
-                return await self._session.release(lease, keep_resource=True, timeout=timeout)
-        raise lease.loss()
+        if lease.lost.is_set():
+            raise lease.loss()
+        is_refused = False
+        try:
+            await self._session.release(lease, keep_resource=True, timeout=timeout)
+        except Refused as error:
+            is_refused = True
+            if isinstance(error, LeaseEnded | LeaseNotFound):
+                raise lease.loss() from None
+            raise
+        finally:
+            if not is_refused:  # the session goes on sending a keep whose caller has stopped waiting
+                self._leasing.note_keep(self._entered_place(), self._ticket, lease.fencing_token, lease.id)
 
     def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
         """Make it permanent under this name, and replace the file there atomically and durably.
@@ -259,9 +267,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_lease("keep_as")
         if self._block is None or self._ticket or self._has_handed_over or self._is_kept:
             return False
-        ask = partial(self._leasing.find_owner, self._entered_place(), "", timeout)
-        found = await self._run(self._leasing.patiently(ask, timeout))
-        return (found.generation, found.claimants, found.is_kept) == (self._block.lease.generation, 1, False)
+        return await self._run(self._leasing.is_alone(self._entered_place(), self._block.lease, timeout))
 
     @asynccontextmanager
     async def _temp_file(self, folder: str | None) -> AsyncIterator[Path]:
@@ -269,6 +275,8 @@ class Temporary(ShortTracebacks, ABC):
         file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
         await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
         try:
+            if places.is_in_bucket(file._entered_place()):  # noqa: SLF001
+                raise invalid("dir", "GARBAGETRUCK_DIR names a bucket")
             yield file.path
         finally:
             with suppress(GarbageTruckError):  # a file that got its name does not depend on that lease any more

@@ -29,6 +29,7 @@ from garbagetruck.client.errors import (
     Unauthenticated,
     Unavailable,
 )
+from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
@@ -62,6 +63,8 @@ KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every n
 REPEATS_AT_ONCE_MAX = 16
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The cluster answers, so waiting may never end."""
+PASSING = (StorageLow, MemoryLow, Unauthenticated)
+"""Refusals after which an owed call is repeated."""
 DOUBTS_REMEMBERED_MAX = 1_024
 
 logger = logger_of("temporary")
@@ -145,17 +148,18 @@ class Leasing:
             self._doubts.add(doubt)
             logger.warning("`use` protects nothing at %s: %s", location, doubt)
 
-    async def find_owner(self, place: Place | None, ticket: str, timeout: float | None = None) -> FindOwnerResponse:
+    async def find_owner(
+        self, place: Place | None, ticket: str, lease_id: str = "", timeout: float | None = None
+    ) -> FindOwnerResponse:
+        asked: dict[str, Any] = {"place": place, "ticket": ticket, "lease_id": lease_id}
         return await self._in_turn(
-            lambda: self.caller.read(
-                lambda stubs: stubs.temporary.FindOwner, timeout, FindOwnerRequest, place=place, ticket=ticket
-            ),
+            lambda: self.caller.read(lambda stubs: stubs.temporary.FindOwner, timeout, FindOwnerRequest, **asked),
             timeout,
         )
 
     # -- Keeps ---------------------------------------------------------------------------------------------------------
 
-    async def patiently(self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
+    async def _patiently(self, call: Callable[[], Awaitable[T]], timeout: float | None) -> T:
         """Without a `timeout`, repeat a call through any outage."""
         backoff = CallBackoff(self.caller.world.random)
         while True:
@@ -166,11 +170,15 @@ class Leasing:
                     raise
                 await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
 
+    async def is_alone(self, place: Place, lease: Lease, timeout: float | None) -> bool:
+        """Whether nothing but this lease has a claim on the thing."""
+        return (await self._patiently(lambda: self.find_owner(place, "", lease.id, timeout), timeout)).is_alone
+
     async def keep(self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False) -> Place:
         """Keep a thing without a lease. Returns its place as the nodes spell it."""
         request = KeepRequest(place=None if ticket else place, ticket=ticket, is_destination=is_destination)
         try:
-            answer = await self.patiently(partial(self._send_keep, request, timeout), timeout)
+            answer = await self._patiently(partial(self._send_keep, request, timeout), timeout)
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt(KEEP_TOO_OLD, reason=error.reason) from None
         if answer.token:
@@ -190,17 +198,20 @@ class Leasing:
 
     def _owe_keeps(self, session: Session) -> None:
         """A restore may have lost the latest keeps with their leases, and brought back what made them temporary."""
-        session.owe(partial(self._repeat_keeps, list(self._keeps)))
+        session.owe(partial(self._repeat_keeps, session, list(self._keeps)))
 
-    async def _repeat_keeps(self, left: list[KeepRequest], timeout: float) -> None:
-        """Go back from the latest, until the backup had a whole batch."""
+    async def _repeat_keeps(self, session: Session, left: list[KeepRequest], timeout: float) -> None:
+        """Go back from the latest, until the backup had a whole batch. One that fails is owed by itself."""
+
+        async def repeat(kept: KeepRequest) -> bool:
+            try:
+                return await self._repeat_keep(kept, timeout)
+            except GarbageTruckError:
+                session.owe(partial(self._repeat_keep, kept))
+                return True
+
         while batch := left[-REPEATS_AT_ONCE_MAX:]:
-            results = await asyncio.gather(
-                *(self._repeat_keep(each, timeout) for each in batch), return_exceptions=True
-            )
-            for failure in (each for each in results if isinstance(each, BaseException)):
-                raise failure
-            del left[-len(batch) if any(results) else 0 :]
+            del left[-len(batch) if any(await asyncio.gather(*map(repeat, batch))) else 0 :]
 
     async def _repeat_keep(self, kept: KeepRequest, timeout: float) -> bool:
         """Whether the backup may have lacked it. If the ticket is lost, too, the thing is named by its place."""
@@ -211,6 +222,8 @@ class Leasing:
                 answer = await self._send_keep(request, timeout)
             except FeatureNotBuilt:
                 return False
+            except PASSING:
+                raise
             except Refused as error:
                 problem = error.message
                 continue
@@ -242,7 +255,7 @@ class Leasing:
         """
         try:
             ticket = await self.hand_over(fields | {"ttl_ms": min(fields["ttl_ms"], UNWANTED_TICKET_MS)}, timeout)
-        except (StorageLow, MemoryLow, Unauthenticated):
+        except PASSING:
             raise
         except Refused:  # there is no such ticket, or it protects nothing any more
             return

@@ -93,8 +93,8 @@ async def _catch_up(call: Call, items: Sequence[lease_pb2.AcquireRequest | lease
     await call.catch_up()
     if call.rights.checked and any(each.ticket and not tickets.lease_of(call, each.ticket) for each in items):
         await call.read()  # the ticket may not have reached this node yet
-    for host, machine in {(each.root.id, each.root.machine) for each in items if each.HasField("root")}:
-        await places.ask_for_workers(call, host, machine)
+    for seen in dict.fromkeys((each.root.id, each.root.machine) for each in items if each.HasField("root")):
+        await places.learn_root(call, *seen)
 
 
 async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:

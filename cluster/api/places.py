@@ -2,7 +2,7 @@
 
 Invariants:
 - A local path belongs to a root of the nodes only by that root's id, as the cluster has recorded it (I16).
-- A new thing is leased only in the root in which its maker sees it, and that the cluster has recorded.
+- A new thing is leased only in the root in which its maker sees it.
 - A place lies in no root only if the cluster's record agrees. One node may lack a handler.
 - A caller is told only of folders in which its grant may have things deleted.
 """
@@ -20,7 +20,15 @@ from garbagetruck.cluster.api import access, errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.errors import FeatureNotEnabled, Overloaded
-from garbagetruck.cluster.machine.model import ANY_HANDLER, CleanupSpec, StoreRecord, worker_prefix
+from garbagetruck.cluster.gateway import PeerUnreachable
+from garbagetruck.cluster.machine.model import (
+    ANY_HANDLER,
+    CleanupSpec,
+    MemberRecord,
+    MemberRole,
+    StoreRecord,
+    worker_prefix,
+)
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 
 ANY_NAME = "x"
@@ -29,6 +37,7 @@ BUCKET_TARGETS = "s3:/"
 WORKERS_KNOWN_S = 1.0
 """How long a node relies on the leader's word that a worker has the root that clients see."""
 HOSTS_KNOWN_MAX = 10_000
+ASK_VOTER_S_MAX = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +184,7 @@ def has_local_roots(call: Call) -> bool:
 
 
 def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> None:
-    """Refuse unless the cleanup points into the root that the caller sees. Call `ask_for_workers` first."""
+    """Refuse unless the cleanup points into the root that the caller sees. Call `learn_root` first."""
     if cleanup.host:
         machines = call.node.worker_machines.get(seen.id, (0.0, set()))[1]
         # Only one kernel's numbers can be compared: a sandbox has a boot id and inodes of its own.
@@ -183,23 +192,41 @@ def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> No
         if seen.id != cleanup.host or (here and seen.machine not in here):
             raise refusal(call, f"{seen.path} is only a copy of the root that its worker cleans now")
         return
-    parameters = {key: value for key, value in cleanup.parameters if key != "path"}
+    meant = (cleanup.handler, {key: value for key, value in cleanup.parameters if key != "path"}, seen.id)
+    roots = (root for handler, root in _roots(call) if (handler, root.parameters, root.id) == meant)
+    if not any(seen.path in (root.location, root.real) for root in roots):
+        raise refusal(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
+
+
+async def learn_root(call: Call, root_id: str, machine: str) -> None:
+    """Ask other nodes what `check_root` has to know. Raises if this node is not the one to judge."""
+    if machine:
+        return await _ask_for_workers(call, root_id, machine)
     for handler, root in _roots(call):
-        if (handler, root.parameters) == (cleanup.handler, parameters):
-            recorded = _recorded(call, handler, root)
-            if recorded and recorded.id and recorded.place != root.location:
-                raise errors.handler_disabled(handler, f"its root has moved from {recorded.place}, but is not accepted")
-            if seen.id == root.id and seen.path in (root.location, root.real):
-                return
-    raise refusal(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
+        recorded = _recorded(call, handler, root)
+        if root.id == root_id and recorded and recorded.place != root.location:
+            voters = [each for each in call.node.machine.members() if each.role is MemberRole.VOTER]
+            agreeing = await asyncio.gather(*(_sees(call, each, handler, root) for each in voters))
+            if 2 * sum(agreeing) <= len(voters):
+                raise errors.handler_disabled(handler, f"most nodes do not have its root at {root.location}")
+    return None
 
 
-async def ask_for_workers(call: Call, host: str, machine: str) -> None:
+async def _sees(call: Call, voter: MemberRecord, handler: str, root: TemporaryRoot) -> bool:
+    """Until an operator has accepted a move, new things go where most nodes have the root."""
+    with suppress(PeerUnreachable, TimeoutError):
+        async with asyncio.timeout(min(ASK_VOTER_S_MAX, call.timeout_s / 2)):
+            stores = dict((await call.node.peers.ask(voter)).stores).get(handler, ())
+        return any((each.name, each.place) == (root.name, root.location) for each in stores)
+    return False
+
+
+async def _ask_for_workers(call: Call, host: str, machine: str) -> None:
     """Learn from the leader which root the workers of this host have, unless it has just named this `machine`."""
     known, now_s = call.node.worker_machines, asyncio.get_running_loop().time()
     asked_s, machines = known.get(host, (0.0, set()))
     is_fresh = host in known and now_s < asked_s + WORKERS_KNOWN_S
-    if not machine or not HOST_FORM.fullmatch(host) or (is_fresh and (machine in machines or not machines)):
+    if not HOST_FORM.fullmatch(host) or (is_fresh and (machine in machines or not machines)):
         return
     with suppress(FeatureNotEnabled, Overloaded):
         request = cleanup_pb2.ListHandlersRequest(host=host)

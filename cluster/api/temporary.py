@@ -153,7 +153,7 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         is_part=found.is_part,
         ticket_was_used=ticket is not None and ticket.state is LeaseState.RELEASED,
         is_kept=found.is_kept or not machine.will_be_cleaned(owner),
-        claimants=machine.claimants(owner),
+        is_alone=not found.is_kept and machine.is_only_claim(owner, request.lease_id),
     )
 
 

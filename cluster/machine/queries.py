@@ -612,10 +612,10 @@ class Queries:
         """See `target_keeps.backup_lacked`."""
         return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms))
 
-    def claimants(self, resource: Resource) -> int:
-        """How many leases and holds it has, and how many holders may still take it back."""
-        absent = sum(each.may_return for each in self._state.absences.of_resource(resource.key))
-        return len(resource.leases) + len(resource.holds) + absent
+    def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
+        """Whether the resource has no other lease, no hold, no keep, and no holder that may still take it back."""
+        is_alone = resource.leases == (lease_id,) and not resource.holds and self.will_be_cleaned(resource)
+        return is_alone and not any(each.may_return for each in self._state.absences.of_resource(resource.key))
 
     def answer(self, resource: Resource) -> HandlerAnswer | None:
         """What its handler said last, if that was neither an end nor a failure."""

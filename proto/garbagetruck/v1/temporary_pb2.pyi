@@ -172,10 +172,13 @@ class FindOwnerRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
+    LEASE_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace. Empty = "default"."""
     ticket: _builtins.str
     """A ticket for it. One that has ended still counts, while the cluster remembers it and the thing is untouched."""
+    lease_id: _builtins.str
+    """The caller's lease of the thing, if it asks for `is_alone`."""
     @_builtins.property
     def place(self) -> Global___Place:
         """The thing."""
@@ -186,10 +189,11 @@ class FindOwnerRequest(_message.Message):
         namespace: _builtins.str = ...,
         place: Global___Place | None = ...,
         ticket: _builtins.str = ...,
+        lease_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "place", b"place", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_id", b"lease_id", "namespace", b"namespace", "place", b"place", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -209,7 +213,7 @@ class FindOwnerResponse(_message.Message):
     TICKET_WAS_USED_FIELD_NUMBER: _builtins.int
     DOUBT_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
-    CLAIMANTS_FIELD_NUMBER: _builtins.int
+    IS_ALONE_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource to lease. Empty: the thing is kept or untracked, and needs no lease."""
     generation: _builtins.int
@@ -222,8 +226,10 @@ class FindOwnerResponse(_message.Message):
     """Without `resource`: why the nodes cannot tell that the thing is permanent. A client warns once of each such text."""
     is_kept: _builtins.bool
     """The thing is kept. With `resource`, it lies within that resource's folder."""
-    claimants: _builtins.int
-    """How many leases, tickets and holds the resource has, and how many holders may still take it back. 0: not known."""
+    is_alone: _builtins.bool
+    """Nothing but the request's lease has a claim on the thing: no keep, lease, ticket or hold, and no holder that may
+    still take it back.
+    """
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -243,11 +249,11 @@ class FindOwnerResponse(_message.Message):
         ticket_was_used: _builtins.bool = ...,
         doubt: _builtins.str = ...,
         is_kept: _builtins.bool = ...,
-        claimants: _builtins.int = ...,
+        is_alone: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimants", b"claimants", "doubt", b"doubt", "generation", b"generation", "header", b"header", "is_kept", b"is_kept", "is_part", b"is_part", "place", b"place", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "generation", b"generation", "header", b"header", "is_alone", b"is_alone", "is_kept", b"is_kept", "is_part", b"is_part", "place", b"place", "resource", b"resource", "ticket_was_used", b"ticket_was_used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,107 +1,27 @@
 """`temp_dir`, `temp_file`, `use` and `take_over` against a real node that enforces grants."""
 
 import asyncio
+import itertools
 import os
 import pickle
 import re
 import shutil
 import signal
 import stat
-import subprocess
-import sys
-import textwrap
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 import garbagetruck
 from garbagetruck import Cleanup, Gone, InvalidArgument, PermissionDenied, take_over, temp_dir, temp_file, use
-from garbagetruck.client import CleanupSettings, Limits
+from garbagetruck.client import Limits
 from garbagetruck.client.shared import SHARED
-from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.client.temporary.leasing import Leasing
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.local import ready_node
-from tests.cluster_fixtures.ports import free_base_port
+from tests.integration.temporary.support import contents, goes, holders, python, standing
 from tests.support.waiting import until
-from tests.unit.api.callers import grant, token
 
 TICKETS = "garbagetruck/ticket"
-
-
-@dataclass
-class Node:
-    api: str
-    files: Path
-    flat: Path
-    """A root without `directories`."""
-
-    def client(self, name="admin", **options):
-        return garbagetruck.connect_sync(self.api, token=token(name), timeout=30, **options)
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("t").resolve()
-    files, flat = folder / "up/files", folder / "flat"
-    flat.mkdir()
-    files.parent.mkdir()
-    (folder / "handlers.toml").write_text(f'[handlers.flat]\nkind = "file"\nroots = ["{flat}"]\n')
-    (folder / "grants.toml").write_text(
-        grant("admin", "admin", holders=["*"], cleanups=["*"])
-        + grant("app", "client", cleanups=["*"])
-        + grant("sender", "client", ["default"], resources=["uploads/"], cleanups=[f"file:{files}/in/"])
-        + grant("receiver", "client", ["default"], resources=["thumbnails/"])
-    )
-    options = UpOptions(
-        data_dir=folder / "up",
-        nodes=1,
-        base_port=free_base_port(1),
-        handlers=folder / "handlers.toml",
-        grants=folder / "grants.toml",
-    )
-    prepare(cluster := plan(options, new_cluster_id="tests"), options)
-    planned = cluster.nodes[0]
-    command = [sys.executable, "-m", "garbagetruck.cluster.node", "--config", planned.config, "--bootstrap"]
-    with ready_node(command, folder / "log"):
-        node = Node(planned.api, files, flat)
-        with node.client() as truck:
-            for name in ("default", "other"):
-                truck.namespaces.set(name, cleanup=CleanupSettings(grace_ms_min=0))
-        yield node
-
-
-@pytest.fixture(autouse=True)
-def _variables(node, monkeypatch):
-    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", node.api)
-    monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("app"))
-    monkeypatch.delenv("GARBAGETRUCK_DIR", raising=False)
-    yield
-    SHARED.close_idle()
-
-
-@pytest.fixture
-def admin(node):
-    with node.client() as truck:
-        yield truck
-
-
-def goes(thing):
-    until(lambda: not os.path.lexists(thing))
-
-
-def holders(admin, resource):
-    return sorted(each.holder for each in admin.list_leases(resource=resource))
-
-
-def python(source, **options):
-    return subprocess.Popen(
-        [sys.executable, "-c", textwrap.dedent(source)], text=True, stdout=subprocess.PIPE, **options
-    )
-
-
-def contents(root):
-    return sorted(each for each in root.rglob("*") if not each.name.startswith(".garbagetruck-"))
 
 
 # -- New things --------------------------------------------------------------------------------------------------------
@@ -519,3 +439,157 @@ def test_programs_of_the_manual_run():
     with python(source) as program:
         assert program.stdout.read().startswith("b'picture'")
     assert program.returncode == 0
+
+
+# -- Know, or refuse ---------------------------------------------------------------------------------------------------
+
+
+def test_i14_untracked_thing_is_kept_under_its_path(node, admin):
+    (path := node.files / "album/photo").parent.mkdir()
+    path.touch()
+    with use(path) as file:
+        file.keep()
+    admin.release(folder := admin.acquire("album", ttl=600, cleanup=Cleanup("file", path="album")))
+    assert folder.contains_kept
+    with use(path) as file:  # it needs no folder to stay
+        file.keep()
+    admin.resources.forget("album", force=True, reason="test")
+    admin.release(admin.acquire(str(path), ttl=600, cleanup=Cleanup("file", path=path), unkeep=True))
+    goes(path)
+
+
+def test_i14_keep_reaches_an_owner_that_came_later(node, admin):
+    (path := node.files / "leased-later").touch()
+    with use(path) as file:
+        lease = admin.acquire("later", ttl=600, cleanup=Cleanup("file", path=path))
+        file.keep()
+    admin.release(lease)
+    assert standing(admin, path) == "kept"
+
+
+def test_i17_keep_of_what_went_meanwhile_raises(node):
+    (path := node.files / "went").touch()
+    with use(path) as file:
+        path.unlink()
+        with pytest.raises(Gone):
+            file.keep()
+
+
+def test_keep_without_a_lease_needs_the_right_to_clean(node, admin):
+    (path := node.files / "not-theirs").touch()
+    with node.client("receiver") as receiver:
+        with receiver.use(path) as file, pytest.raises(PermissionDenied):
+            file.keep()
+        with use(path) as file:
+            file.keep()
+        with receiver.use(path) as file:
+            file.keep()
+
+
+def test_second_keep_adds_no_name(node, admin):
+    with node.client("sender") as sender, sender.temp_file() as file:
+        file.keep()
+    with use(file) as again:
+        again.keep()
+    admin.release(admin.acquire(file.lease.resource, ttl=600, cleanup=Cleanup("file", path=file), unkeep=True))
+    goes(file)
+
+
+def test_i17_ticket_outlasts_a_lease_around_its_kept_file(node, admin):
+    with temp_file(node.files / "around") as file:
+        file.keep()
+        ticket = file.hand_over("1h")
+    admin.acquire("around", ttl=600, cleanup=Cleanup("file", path="around"))
+    with node.client("receiver") as receiver, receiver.take_over(ticket) as got:
+        assert got.path == file.path
+        got.keep()
+
+
+def test_i17_ticket_of_a_forgotten_thing_opens_while_it_exists(admin):
+    with temp_file() as file:
+        ticket = file.hand_over("1h")
+    admin.resources.forget(str(file), force=True, reason="test")
+    with use(ticket) as got:
+        got.path.unlink()
+    with pytest.raises(Gone), use(ticket):
+        pytest.fail("the block ran")
+
+
+@pytest.mark.parametrize("spoil", ['"{}"'.format, "b'{}'".format, "ticket={}".format, lambda text: text[:30]])
+def test_i17_spoilt_ticket_is_not_gone_and_not_printed(spoil):
+    with temp_file() as file:
+        ticket = file.hand_over("1h")
+        for call, text in itertools.product((use, take_over, temp_file), (spoil(ticket), {"ticket": ticket})):
+            with pytest.raises(InvalidArgument) as raised, call(text):
+                pytest.fail("the block ran")
+            assert ticket[:25] not in f"{raised.value} {raised.value.violations} {raised.value.metadata}"
+
+
+def test_file_may_be_named_like_a_ticket(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "gtt_report").touch()
+    with use("gtt_report") as file:
+        assert file.path == tmp_path / "gtt_report"
+
+
+def test_i17_only_a_missing_name_is_gone(node):
+    (node.files / "loop").symlink_to("loop")
+    with pytest.raises(OSError, match="symbolic links"), use(node.files / "loop"):
+        pytest.fail("the block ran")
+
+
+def test_affixes_may_be_none_and_a_decimal_mode_is_refused():
+    with temp_file(prefix=None, suffix=None, mode=0o1660) as file:
+        assert len(file.path.name) == 16
+    for mode in (600, 644, 777, 1777, 2770):
+        with pytest.raises(InvalidArgument, match=f"write 0o{mode}"):
+            temp_file(mode=mode)
+
+
+def test_end_ticket_ends_it_while_the_block_protects(admin):
+    with temp_file() as file:
+        ticket = file.hand_over("1h")
+        with pytest.raises(InvalidArgument, match="not entered by a ticket"):
+            file.end_ticket()
+    with use(ticket):
+        pass  # the job returns "retry later"
+    with use(ticket) as got:
+        got.end_ticket()
+        got.end_ticket()
+        assert holders(admin, str(file)) == [got.lease.holder]
+    goes(file)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_ticket_stays_unless_the_result_is_kept(node, admin):
+    with temp_file() as file:
+        ticket = file.hand_over("1h")
+    with pytest.raises(RuntimeError, match=r"keep_as.* not awaited"):  # noqa: PT012
+        async with use(ticket) as got:
+            got.keep_as(node.files / "never").close()
+            await got.end_ticket()
+    assert holders(admin, str(file)) == [TICKETS]
+    async with use(ticket) as got:
+        got.end_ticket().close()
+    goes(file)
+
+
+@pytest.mark.parametrize("failure", [garbagetruck.OutcomeUnknown("lost"), asyncio.CancelledError()], ids=repr)
+async def test_i15_ticket_that_nobody_got_is_ended(admin, monkeypatch, failure):
+    hand_over, failures = Leasing.hand_over, [failure]
+
+    async def losing(*arguments):
+        ticket = await hand_over(*arguments)
+        if failures:
+            raise failures.pop()
+        return ticket
+
+    monkeypatch.setattr(Leasing, "hand_over", losing)
+    async with temp_file(ttl=600) as file:
+        with pytest.raises(type(failure)):
+            await file.hand_over("7d")
+        ticket = await file.hand_over("7d")
+    assert holders(admin, str(file)) == [TICKETS]
+    with take_over(ticket):
+        pass
+    goes(file)

@@ -1,0 +1,1 @@
+"""Temporary things on a real node."""

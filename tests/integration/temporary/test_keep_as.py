@@ -1,0 +1,200 @@
+"""`keep_as`: the name always has the old or the new content, and nothing else is left."""
+
+import os
+import stat
+import sys
+from pathlib import Path
+from subprocess import run
+
+import pytest
+
+import garbagetruck
+from garbagetruck import Cleanup, InvalidArgument, take_over, temp_dir, temp_file, use
+from garbagetruck.client.temporary import results
+from tests.integration.temporary.support import contents, goes, standing
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def folder(node, request):
+    (made := node.files / request.node.name).mkdir()
+    return made
+
+
+@pytest.fixture
+def umask():
+    before = os.umask(0o027)
+    yield
+    os.umask(before)
+
+
+def mode_of(path):
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+def test_i14_own_file_is_renamed_kept_and_can_be_erased(admin, folder):
+    with temp_file(folder) as file:
+        file.path.write_text("new")
+        inode = file.path.stat().st_ino
+        file.keep_as(path := folder / "avatars/7.jpg")
+        file.keep_as(path)
+        for later in (file.keep, lambda: file.hand_over("1h"), lambda: file.keep_as(folder / "other")):
+            with pytest.raises(InvalidArgument, match="has renamed"):
+                later()
+    assert (path.stat().st_ino, contents(folder), standing(admin, path)) == (inode, [path.parent, path], "kept")
+    admin.release(admin.acquire(str(path), ttl=600, cleanup=Cleanup("file", path=path), unkeep=True))
+    goes(path)
+
+
+@pytest.mark.usefixtures("umask")
+@pytest.mark.parametrize("is_copied", [False, True])
+@pytest.mark.parametrize(
+    ("old", "given", "expected"), [(None, None, 0o640), (0o604, None, 0o604), (0o604, 0o666, 0o666)]
+)
+def test_mode_is_given_or_replaced_or_the_umasks(folder, is_copied, old, given, expected):
+    path = folder / "result"
+    if old:
+        path.touch()
+        path.chmod(old)
+    with temp_file() as file:
+        if is_copied:
+            file.hand_over("1s")
+        file.keep_as(path, mode=given)
+        assert (mode_of(path), file.path.exists()) == (expected, is_copied)
+
+
+def test_message_that_comes_twice_gives_the_same_result(node, folder):
+    with temp_file(folder) as sent:
+        sent.path.write_text("upload")
+        first, second = sent.hand_over("1h"), sent.hand_over("1h")
+    for ticket in (first, first, second):
+        with take_over(ticket) as got:
+            got.keep_as(path := folder / "7.jpg")
+            assert (path.read_text(), path.stat().st_nlink) == ("upload", 1)
+            assert not path.samefile(got)
+    until(lambda: contents(folder) == [path])
+
+
+@pytest.mark.parametrize("claim", ["use", "hold", "keep"])
+def test_i1_what_another_claims_stays_where_it_is(admin, folder, claim):
+    with temp_file() as file, use(file if claim == "use" else Path(__file__)):
+        if claim == "hold":
+            admin.resources.hold(str(file), reason="test")
+        elif claim == "keep":
+            file.keep()
+        file.keep_as(folder / "copy")
+        assert file.path.exists()
+
+
+def test_i14_permanent_thing_is_copied(folder, tmp_path):
+    for source in (folder / "untracked", tmp_path / "outside"):
+        source.write_text(source.name)
+        with use(source) as file:
+            file.keep_as(folder / "copy")
+        assert (folder / "copy").read_text() == source.read_text()
+
+
+def test_part_of_a_folder_is_copied(folder, tmp_path):
+    with temp_dir() as work:
+        (work / "small.jpg").write_text("small")
+        with use(work / "small.jpg") as part:
+            part.keep_as(folder / "small.jpg")
+            part.keep_as(outside := tmp_path / work.path.name)
+    assert (folder / "small.jpg").read_text() == outside.read_text() == "small"
+
+
+@pytest.mark.usefixtures("umask")
+async def test_folder_needs_a_free_name_and_no_other_holder(admin, folder):
+    (folder / "empty").mkdir()
+    async with temp_dir() as work:
+        (work / "a").write_text("a")
+        with pytest.raises(FileExistsError):
+            await work.keep_as(folder / "empty")
+        async with use(work):
+            with pytest.raises(InvalidArgument, match="another holder"):
+                await work.keep_as(folder / "site")
+        assert standing(admin, folder) == "untracked"
+        await work.keep_as(f"{folder}/site/")
+    assert ((folder / "site/a").read_text(), mode_of(folder / "site")) == ("a", 0o750)
+
+
+def test_i1_destination_that_a_lease_would_clean_is_refused(admin, folder):
+    (folder / "leased").write_text("old")
+    admin.acquire("secret-name", ttl=600, cleanup=Cleanup("file", path=folder / "leased"))
+    admin.acquire("inner", ttl=600, cleanup=Cleanup("file", path=folder / "around/inner"))
+    with temp_file() as file, temp_dir() as work:
+        for thing, path, error in (
+            (file, folder / "leased", garbagetruck.TargetInUse),
+            (file, file.path, garbagetruck.TargetInUse),
+            (file, work / "a", garbagetruck.TargetOverlaps),
+            (work, folder / "around", garbagetruck.TargetOverlaps),
+        ):
+            with pytest.raises(error, match=f"^{path} .*choose a") as raised:
+                thing.keep_as(path)
+            assert "secret-name" not in f"{raised.value} {raised.value.metadata}"
+            assert thing.path.exists()
+    assert (folder / "leased").read_text() == "old"
+
+
+def test_other_refusals_change_nothing(node, admin, folder):
+    with temp_file() as file:
+        for path, cause in {"s3://b/k": "bucket", "/dev/shm/x": "another mount", f"{folder}/x/": "a folder"}.items():
+            with pytest.raises(InvalidArgument, match=cause):
+                file.keep_as(path)
+        with pytest.raises(IsADirectoryError):
+            file.keep_as(folder)
+    with node.client("sender") as sender, sender.temp_file() as file, pytest.raises(garbagetruck.PermissionDenied):
+        file.keep_as(folder / "x")
+    assert (contents(folder), standing(admin, folder)) == ([], "untracked")
+
+
+def test_i1_holder_that_comes_while_the_disk_is_busy_keeps_its_file(admin, folder, monkeypatch):
+    prepare = results.prepare
+    with temp_file() as file:
+
+        def prepare_slowly(*arguments):
+            admin.acquire(str(file), ttl=600, existing=True)
+            prepare(*arguments)
+
+        monkeypatch.setattr(results, "prepare", prepare_slowly)
+        file.keep_as(folder / "copy")
+        assert file.path.exists()
+
+
+def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(admin, folder):
+    with temp_file(ttl=600) as file:
+        admin.acquire(str(file), ttl=600, existing=True)
+        admin.release(file.lease.id, reason="test")
+        file.keep_as(folder / "copy")
+        assert file.path.exists()
+
+
+def test_lost_lease_keeps_nothing(admin, folder):
+    with pytest.raises(garbagetruck.LeaseLost), temp_dir(ttl=1) as work:  # noqa: PT012
+        admin.resources.forget(str(work), force=True, reason="test")
+        until(work.lease.lost.is_set)
+        work.keep_as(folder / "site")
+    assert not contents(folder)
+
+
+def test_content_is_on_the_disk_before_its_name(folder, monkeypatch):
+    steps, fsync, replace = [], os.fsync, Path.replace
+    monkeypatch.setattr(os, "fsync", lambda fd: (steps.append(Path(f"/proc/self/fd/{fd}").readlink()), fsync(fd)))
+    monkeypatch.setattr(Path, "replace", lambda *paths: (replace(*paths), steps.append("renamed")))
+    with temp_dir() as work:
+        (work / "a").touch()
+        work.keep_as(folder / "new/site")
+    assert steps == [work / "a", work.path, work.path, "renamed", folder / "new", folder]
+
+
+@pytest.mark.parametrize("job", ["ticket", *(pytest.param(each, marks=pytest.mark.long) for each in ("own", "folder"))])
+def test_i14_kill_at_each_step_leaves_old_or_new(admin, folder, job):
+    ran = run([sys.executable, Path(__file__).with_name("killed.py"), job, folder], check=True, capture_output=True)
+    after_kills = ran.stdout.split()
+    assert after_kills == sorted(after_kills, reverse=True)
+    assert set(after_kills) == {b"old", b"new"}
+    assert len(after_kills) > 12
+    names = [folder / f"{each:02}" for each in range(len(after_kills))]
+    files = [each / "a" for each in names] if job == "folder" else names
+    until(lambda: contents(folder) == sorted({*names, *files}))
+    assert {(each.read_text(), standing(admin, each)) for each in files} == {("new", "kept")}

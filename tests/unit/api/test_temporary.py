@@ -1,0 +1,156 @@
+"""What a node tells the real client about objects: to tenants, without a handler, and after a restore (I17)."""
+
+from contextlib import AsyncExitStack
+
+import pytest
+
+import garbagetruck
+from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.client.errors import FeatureNotEnabled
+from garbagetruck.cluster.api.errors import invalid_parameters
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.s3.options import locate
+from garbagetruck.cluster.machine import snapshot
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.model import CleanupSpec, Succession
+from garbagetruck.cluster.machine.restoring import begin_incarnation
+from tests.support.integrity import state_of
+from tests.support.waiting import eventually
+from tests.unit.api.callers import Caller, grant, token
+from tests.unit.api.stand import OnlyFiles, closed, stand
+
+DRAWN = "gt0aaaaaaaaaaaaa"
+GRANTS = (
+    grant("admin", "admin", holders=["*"], cleanups=["*"])
+    + grant("tenant", "client", ["default"], resources=["s3://media/ours/"], cleanups=["s3:/media/media/ours/"])
+    + grant("named", "client", ["default"], cleanups=["s3:/media/media/ours/"], handlers=["media"])
+)
+
+
+class Bucket(OnlyFiles):
+    """The handler `media`, with the real rules for keys."""
+
+    def __init__(self):
+        self.prefixes, self.objects = ["ours/", "theirs/", "secret/"], set()
+
+    def complete(self, handler, parameters):
+        try:
+            target = locate(parameters, {"media": self.prefixes}).target(handler)
+        except InvalidParametersError as error:
+            raise invalid_parameters(error.parameter, error.problem, error.remedy) from error
+        return CleanupSpec(handler, tuple(sorted(parameters.items())), target)
+
+    def knows(self, handler):
+        return bool(self.prefixes)
+
+    def temporary_roots(self):
+        roots = (TemporaryRoot(location="s3://media", parameters={}, prefix=each) for each in self.prefixes)
+        return [("media", each) for each in roots]
+
+    async def is_there(self, handler, parameters):
+        return parameters.get("key") in self.objects
+
+
+@pytest.fixture
+async def api(tmp_path, feature_level):
+    async with stand(access=closed(tmp_path, GRANTS), level=feature_level) as built, AsyncExitStack() as trucks:
+        built.backend.cleanups = built.bucket = Bucket()
+        for name in ("admin", "tenant", "named"):
+            truck = garbagetruck.connect(f"127.0.0.1:{built.port}", token=token(name), timeout=10)
+            setattr(built, name, await trucks.enter_async_context(truck))
+        yield built
+
+
+async def outcome(block):
+    try:
+        async with block as thing:
+            return "leased" if thing.lease else "entered"
+    except garbagetruck.GarbageTruckError as error:
+        return f"{error.reason}: {error.message}"
+
+
+def is_kept(api, thing):
+    return api.gateway.machine.is_kept(f"s3:/media/media/{thing.key}")
+
+
+async def test_i16_object_is_made_where_its_cleanup_points(api):
+    async with api.admin.temp_file("s3://media/ours//") as file:
+        assert file.key == (await api.admin.resources.get(file.lease.resource)).cleanup.parameters["key"]
+        assert "//" not in file.key
+
+
+@pytest.mark.parametrize("spelling", ["/ours/{}", "./ours/{}", "x/../ours/{}", "ours%2F{}", "ours\\{}"])
+async def test_i17_other_spelling_of_a_key_is_refused(api, spelling):
+    for name in (DRAWN, "named"):
+        assert "another spelling" in await outcome(api.admin.use(f"s3://media/{spelling.format(name)}"))
+
+
+async def test_copy_in_an_archive_stays_usable(api):
+    async with api.admin.temp_file("s3://media/ours/") as file:
+        for url in (f"s3://archive/{file.key}", f"s3://media/archive/{file.key}"):
+            async with api.admin.use(url) as copy:
+                assert copy.lease is None
+                await copy.keep()
+
+
+@pytest.mark.parametrize("prefixes", [[], ["theirs/"]], ids=["handler", "prefix"])
+async def test_i17_node_that_lacks_a_place_sends_the_client_on(api, prefixes):
+    async with api.admin.temp_file("s3://media/ours/") as file:
+        ticket = await file.hand_over("1h")
+    api.bucket.prefixes = prefixes
+    for named in ({"ticket": ticket}, {"place": {"root": "s3://media", "path": file.key}}):
+        assert await Caller(api.channel, "admin").reason("FindOwner", **named) == "HANDLER_DISABLED"
+
+
+@pytest.mark.parametrize("name", ["named", DRAWN])
+async def test_tenant_does_not_learn_whether_an_object_exists(api, name, caplog):
+    url, answers = f"s3://media/theirs/{name}", {}
+    for api.bucket.objects in (set(), {f"theirs/{name}"}):
+        for truck in ("tenant", "admin"):
+            answers.setdefault(truck, set()).add(await outcome(getattr(api, truck).use(url)))
+    assert [len(answers["tenant"]), len(answers["admin"])] == [1, 2]
+    assert caplog.text.count("protects nothing") == (answers["tenant"] == {"entered"}) == (name != DRAWN)
+
+
+@pytest.mark.parametrize("name", ["tenant", "named"])
+async def test_no_error_lists_the_prefixes_of_others(api, name):
+    truck = getattr(api, name)
+    for block in (truck.use("s3://media/theirs/"), truck.use("s3://media/theirs"), truck.temp_file("s3://media/x")):
+        assert "secret" not in (said := await outcome(block))
+        assert said.startswith("INVALID_ARGUMENT")
+
+
+@pytest.mark.parametrize("feature_level", [LEVEL_NEWEST - 1])
+async def test_older_cluster_keeps_only_what_has_a_lease(api):
+    api.bucket.objects.add("ours/named")
+    async with api.admin.temp_file("s3://media/ours/") as file:
+        await file.keep()
+    async with api.admin.use(file) as kept, api.admin.use("s3://media/ours/named") as untracked:
+        await kept.keep()
+        with pytest.raises(FeatureNotEnabled):
+            await untracked.keep()
+
+
+async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
+    machine = api.gateway.machine
+    async with api.admin.temp_file("s3://media/ours/", ttl=0.5) as erased:
+        await erased.keep()
+    cleanup = garbagetruck.Cleanup("media", key=erased.key)
+    await api.admin.acquire(str(erased), ttl=600, cleanup=cleanup, unkeep=True)
+    async with api.admin.temp_file("s3://media/theirs/", ttl=0.5) as upload:
+        ticket = await upload.hand_over("7d")
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 1)
+    backup = list(snapshot.write(state_of(machine), 1, 1))
+    async with api.tenant.take_over(ticket, ttl=0.5) as got:
+        await got.keep()
+    _, state = snapshot.read(backup)
+    begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
+    machine.restore(state)
+    assert not is_kept(api, upload)
+    await eventually(lambda: is_kept(api, upload))
+    await eventually(lambda: asks(api) > 1)
+    assert not is_kept(api, erased)
+
+
+def asks(api):
+    return api.tally.finished.count(("garbagetruck.v1.TemporaryService/Keep", "OK"))

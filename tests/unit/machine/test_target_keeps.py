@@ -1,0 +1,81 @@
+"""A target is kept without a lease, and is never temporary on the way (I14)."""
+
+import pytest
+
+from garbagetruck.cluster.machine.model import ResourceState, Succession
+from garbagetruck.cluster.machine.operations import KeepTarget
+from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, TargetKept
+from garbagetruck.cluster.machine.restoring import begin_incarnation
+from tests.support.integrity import check, restored, state_of
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced
+from tests.unit.machine.lives import abandon, acquire, acquiring, keep
+
+
+@pytest.fixture
+def log():
+    log = MachineDriver().begin()
+    log.settings()
+    yield log
+    check(log.machine)
+    assert restored(log.machine).digest() == log.machine.digest()
+
+
+def keeping(log, path, generation=0, **more):
+    return log.one(KeepTarget(log.at_ms, log.namespace, "h", f"/{path}", file(path), generation, **more))
+
+
+def test_i14_untracked_target_is_kept_without_a_resource(log):
+    accepted(keeping(log, "d/a"), TargetKept)
+    assert log.machine.summary().resources == 0
+    assert abandon(log, "folder", file("d")).contains_kept
+    assert log.resource("folder").state is ResourceState.ORPHANED
+
+
+@pytest.mark.parametrize("life", [acquire, abandon])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_i14_owner_is_kept_only_if_the_caller_saw_it(log, life, is_held):
+    generation = life(log, "r", file("a"), file("b")).generation
+    if is_held:
+        log.one(log.holding())
+    refused(keeping(log, "a"), Reason.TARGET_IN_USE)
+    refused(keeping(log, "a/part", generation), Reason.TARGET_OVERLAPS)
+    accepted(keeping(log, "a", generation), TargetKept)
+    assert log.machine.is_kept("file:/b")
+    assert (log.machine.resource("default", "r") is None) == (life is abandon and not is_held)
+    accepted(keeping(log, "a", is_destination=True), TargetKept)
+
+
+def test_i1_target_that_a_cleanup_may_reach_is_refused(log):
+    generation = abandon(log, "r", file("d")).generation
+    claimed = accepted(log.one(unfenced(log.claiming(), 60_000)), CleanupClaimed)
+    refused(keeping(log, "d", generation), Reason.RESOURCE_BEING_CLEANED)
+    log.one(log.reporting(claimed.token))
+    for path in ("d", "d/a"):
+        refused(keeping(log, path), Reason.RESOURCE_BEING_CLEANED)
+    log.advance(70_000)
+    accepted(keeping(log, "d"), TargetKept)
+
+
+def test_destination_contains_no_owned_target(log):
+    acquire(log, "r", file("d/a"))
+    refused(keeping(log, "d", is_destination=True), Reason.TARGET_OVERLAPS)
+    accepted(keeping(log, "d"), TargetKept)
+    assert log.machine.is_kept("file:/d")
+
+
+def test_second_keep_leaves_the_first_name(log):
+    keep(log, "first", file("a"))
+    accepted(keeping(log, "a"), TargetKept)
+    assert log.machine.keeps().count == 1
+    assert not log.one(acquiring(log, "first", file("a"), unkeep=True)).kept
+
+
+def test_restore_tells_which_keeps_its_backup_lacked(log):
+    token, early, running = keeping(log, "a").token, log.lease("early"), log.lease("running")
+    log.release(early.id, keep=True)
+    log.advance(1)
+    assert not log.machine.backup_lacked(running.fencing_token + 1, "")
+    begin_incarnation(state_of(log.machine), Succession(2, (MEMBER,), "a test"))
+    asked = [(token, ""), (early.fencing_token, early.id), (running.fencing_token, running.id)]
+    asked += [(running.fencing_token + 1, "unknown"), (keeping(log, "b").token, "")]
+    assert [log.machine.backup_lacked(*each) for each in asked] == [False, False, True, True, False]
