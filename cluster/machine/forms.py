@@ -88,6 +88,7 @@ FORMS = (
     Form(17, 8, op.AcquireLease, "generation"),
     Form(18, 9, op.AcquireLease, "only_comeback"),
     Form(27, 10, op.AcquireLease, "ticket_id"),
+    Form(125, 10, op.AcquireLease, "place_verified"),
     Form(11, 1, op.RenewLeases, "ttl_ms"),
     Form(93, 7, op.RenewLeases, "caller"),
     Form(12, 1, op.ReleaseLeases, "keep_resource"),

@@ -470,6 +470,8 @@ class Resource(Record, frozen=True):
     """(id, the first stamp at which it is over) for each hold that ends by itself."""
     held_until_ms: int = 0
     """When such a hold ended last. The grace counts from then, if the last lease ended earlier."""
+    place_verified: bool = False
+    """Its thing was made exactly where its cleanup points. Feature level 10."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -667,11 +669,13 @@ class Cleaned(Record, frozen=True):
     """Cleanups that deleted nothing because of a keep. Each step counts."""
     trashed: int = 0
     """Cleanups that moved their target into a trash. Each step counts."""
+    moved_away: int = 0
+    """Those of `already_gone` whose place was verified, so the program has moved the thing. `recent` omits them."""
 
     @property
     def looked_at(self) -> int:
         """How many cleanups `recent` covers."""
-        return min(self.deleted + self.already_gone, RECENT_MAX)
+        return min(self.deleted + self.already_gone - self.moved_away, RECENT_MAX)
 
     @property
     def mostly_finds_nothing(self) -> bool:

@@ -179,6 +179,8 @@ class AcquireLease(Entry, frozen=True):
     is_ticket: bool = False
     ticket_id: str = ""
     """The lease of the ticket by which the holder has the resource."""
+    place_verified: bool = False
+    """The node has verified that the holder makes the thing exactly where `cleanup` points."""
 
 
 class RenewLeases(Entry, frozen=True):

@@ -150,7 +150,9 @@ def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource
 # -- Leases and holds --------------------------------------------------------------------------------------------------
 
 
-def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int) -> Resource:
+def create(
+    state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, *, place_verified: bool
+) -> Resource:
     """Begin a generation with its first lease."""
     resource = Resource(
         namespace=lease.namespace,
@@ -166,6 +168,7 @@ def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_
         fencing_token=lease.token,
         created_ms=state.clock_ms,
         steps=_steps(cleanups),
+        place_verified=place_verified,
     )
     state.add_resource(resource)
     return resource
@@ -183,6 +186,7 @@ def acquire(
         resource,
         cleanup=cleanups[0] if cleanups else resource.cleanup,
         steps=_steps(cleanups) if cleanups else resource.steps,
+        place_verified=resource.place_verified and not cleanups,
         grace_ms=max(resource.grace_ms, grace_ms),
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,

@@ -1,6 +1,7 @@
 """Cleanups: claimed by one, reported by that one, tried again, parked, settled."""
 
 import pytest
+from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import (
     Bounds,
@@ -360,6 +361,20 @@ def test_i13_mostly_already_gone_is_flagged(log: MachineDriver) -> None:
     for number in range(2):
         clean(f"e{number}", ReportResult.DONE)
     assert not log.machine.cleaned("default").mostly_finds_nothing
+
+
+def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineDriver) -> None:
+    def find_nothing(name: str, *, place_verified: bool) -> bool:
+        granted = log.one(replace(log.acquiring(name, cleanup=file(name)), place_verified=place_verified))
+        log.release(granted.lease.id)
+        log.one(log.reporting(log.claim(name).token, ReportResult.ALREADY_GONE, name))
+        return log.machine.cleaned("default").mostly_finds_nothing
+
+    assert not any(find_nothing(f"renamed{number}", place_verified=True) for number in range(5))
+    assert [find_nothing(name, place_verified=False) for name in "xyz"] == [False, False, True]
+    assert find_nothing("renamed", place_verified=True)
+    found = log.machine.cleaned("default")
+    assert (found.already_gone, found.looked_at, found.example) == (9, 3, "z")
 
 
 # -- dead letters -------------------------------------------------------------------------------------------------

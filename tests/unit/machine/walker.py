@@ -270,6 +270,8 @@ class Walker:
             return replace(asked, is_ticket=not ticket_id, ticket_id=ticket_id)
         if self.rng.random() < 0.1:
             return replace(asked, generation=self.rng.choice((seen.generation, 1)) if seen is not None else 1)
+        if len(later) == 2 and grace_ms:
+            return self.or_newer(asked, place_verified=True)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
     def note_refusal(self) -> Operation:

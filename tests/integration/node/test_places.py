@@ -1,4 +1,4 @@
-"""One whole node whose grants name folders as programs do."""
+"""One whole node, and the places that grants and programs name."""
 
 import pytest
 from structlog.testing import capture_logs
@@ -52,3 +52,20 @@ async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
         async with app.temp_file(new / "t") as made:
             assert made.path.parent == new / "t"
         assert (await as_printed(check)).output.splitlines()[1:] == ["It changes nothing."]
+
+
+async def test_renamed_things_raise_no_alarm_but_wrong_paths_do(tmp_path):
+    place = prepared(tmp_path)
+    async with running(place, bootstrap=True) as node, garbagetruck.connect(place.api, timeout=30) as truck:
+        await node.become_ready()
+        await eventually(lambda: node.core.machine.features.verified_places)
+        for number, make in enumerate((truck.temp_file, truck.temp_dir) * 2):
+            async with make() as made:
+                made.path.replace(place.files / f"result{number}")
+        await eventually(lambda: node.core.machine.cleaned("default").already_gone == 4)
+        assert (await truck.status()).cleanup.finds_nothing == ()
+        for name in "abc":
+            await truck.release((await truck.acquire(name, ttl=600, cleanup=f"file:path=mistyped/{name}")).id)
+        await eventually(lambda: node.core.machine.cleaned("default").already_gone == 7)
+        (notice,) = (await truck.status()).cleanup.finds_nothing
+        assert notice.description.startswith("3 of the last 3 cleanups")
