@@ -8,7 +8,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { port } = require("node:worker_threads").workerData;
 const { methodOf, recordOf, requestOf } = require("./api");
 const { Connection, errorOf, finalError, retryDelayMs } = require("./connection");
-const { GarbageTruckError, isDenied } = require("./error");
+const { GarbageTruckError, isDenied, isLasting } = require("./error");
 const { shared } = require("./sharing");
 const { quotedInAscii } = require("./text");
 
@@ -16,6 +16,7 @@ const ITEM_FIELDS_LEVEL = 7; // older nodes silently ignore `existing` and `clea
 const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean at once
 const BATCH_ITEMS_MAX = 1000;
 const TURNS_MAX = 128; // further calls wait
+const UNWANTED_TICKET_MS = 60_000;
 
 const waiting = [];
 let turns = 0;
@@ -124,13 +125,31 @@ async function release({ leaseId, reason, ...how }, timeoutMs) {
   if (message.errors.length) throw finalError(errorOf(message.errors[0].status), firstSent !== sent);
 }
 
+/** Try again after a pause, without keeping the process alive. `attempt` gets the new number of failures. */
+function later(failures, attempt) {
+  sleep(retryDelayMs(failures + 1)).then(() => attempt(failures + 1));
+}
+
 /** Returns after one call. If that fails, it is repeated until the cluster answers or the client ends. */
 async function endTicket(ticket, failures = 0) {
   try {
     await call("TemporaryService.EndTicket", { ticket });
   } catch (error) {
     if (!failures) warn(`a ticket is not ended yet, so its thing may stay until it expires: ${error.message}`);
-    sleep(retryDelayMs(failures + 1)).then(() => endTicket(ticket, failures + 1));
+    later(failures, (count) => endTicket(ticket, count));
+  }
+}
+
+/**
+ * As `endTicket`, for a `HandOver` whose answer nobody got. The same secret gives the same ticket. So this learns its
+ * text, and a first attempt that arrives later is void.
+ */
+async function takeBack(request, failures = 0) {
+  try {
+    const ttlMs = Math.min(request.ttlMs, UNWANTED_TICKET_MS);
+    await endTicket((await call("TemporaryService.HandOver", { ...request, ttlMs })).message.ticket);
+  } catch (error) {
+    if (!isLasting(error)) later(failures, (count) => takeBack(request, count));
   }
 }
 
@@ -142,6 +161,6 @@ async function read(name, filter, timeoutMs) {
 }
 
 module.exports = {
-  acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, read, release, route, stream, tell,
-  temporaryHolder, warn,
+  acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, later, read, release, route, stream,
+  takeBack, tell, temporaryHolder, warn,
 };

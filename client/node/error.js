@@ -47,6 +47,16 @@ function isDenied(error) {
   return ["PERMISSION_DENIED", "UNAUTHENTICATED"].includes(error.reason);
 }
 
+/** Whether a call would be refused again later. */
+function isLasting(error) {
+  return error.kind === "refused" && !/^((MEMORY|STORAGE)_LOW|UNAUTHENTICATED)$/.test(error.reason);
+}
+
+/** Whether the node does not know the method. */
+function isTooOld(error) {
+  return !error.reason && /method not found/i.test(error.message);
+}
+
 function mayHaveApplied(error) {
   return ["outcome-unknown", "server-fault"].includes(error.kind);
 }
@@ -56,5 +66,6 @@ function sessionIsOver() {
 }
 
 module.exports = {
-  EventsLost, GarbageTruckError, callSite, invalid, isDenied, isGone, isOver, mayHaveApplied, sessionIsOver,
+  EventsLost, GarbageTruckError, callSite, invalid, isDenied, isGone, isLasting, isOver, isTooOld, mayHaveApplied,
+  sessionIsOver,
 };

@@ -14,6 +14,7 @@ const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = requ
 const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
+const { repeatKeeps } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
@@ -54,6 +55,7 @@ class Heartbeat {
   #mayCountOthers = false;
   #mayLackLeases = false;
   #renewing;
+  #repeatingKeeps;
   #wasOverdue = false;
   #backSinceMs;
   #isClosing = false;
@@ -165,6 +167,8 @@ class Heartbeat {
       await this.#change(() => call("SessionService.CloseSession", { sessionId: this.#record.id, onBehalf }));
     } catch (error) {
       if (!(this.#resume && isOver(error))) throw error;
+    } finally {
+      await this.#repeatingKeeps;
     }
   }
 
@@ -318,9 +322,9 @@ class Heartbeat {
       const isRestored = error.reason === "SESSION_NOT_FOUND" && follows(error.metadata, this.#incarnation);
       if (!isRestored && !this.#isResumable(error)) throw error;
       const request = { ...this.#record, requestId: `after-${this.#record.id}`, resumes: true }; // all tries open one
-      const { session } = (await this.#call("SessionService.OpenSession", { ...request, ticket: this.#ticket })).message;
+      const { message } = await this.#call("SessionService.OpenSession", { ...request, ticket: this.#ticket });
       this.#mayLackLeases = true;
-      await this.#use(session);
+      await this.#use(message.session);
       return this.#renewOnce();
     }
     if (this.#resume) this.#attachment.follow(this.#record.id);
@@ -383,7 +387,7 @@ class Heartbeat {
       throw error;
     }
     const isRestored = follows(header, this.#incarnation);
-    if (isRestored) this.#incarnation = header;
+    if (isRestored) [this.#incarnation, this.#repeatingKeeps] = [header, repeatKeeps()];
     else if (this.#announcedId === this.#record.id) return;
     this.#announcedId = this.#record.id;
     tell({ key: this.#key, record: this.#record, event: isRestored ? "restored" : "resumed" });
@@ -393,9 +397,8 @@ class Heartbeat {
   async #repeatReleases() {
     this.#leaked.noteRestore();
     for (const keepResource of [true, false]) {
-      for (const leaseIds of chunks([...this.#released.keys()].filter((id) => this.#released.get(id) === keepResource))) {
-        await this.#call("LeaseService.BatchRelease", { leaseIds, keepResource });
-      }
+      const ids = [...this.#released.keys()].filter((id) => this.#released.get(id) === keepResource);
+      for (const leaseIds of chunks(ids)) await this.#call("LeaseService.BatchRelease", { leaseIds, keepResource });
     }
   }
 
@@ -455,9 +458,10 @@ class Heartbeat {
     } catch (error) {
       if (error.kind !== "refused" || NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
       const { cleanup, cleanups, ...bare } = request;
-      if (this.#resume && (cleanup || cleanups) && REFUSES_CLEANUP.test(error.reason)) {
-        warn(`${JSON.stringify(request.resource)} is leased again without its cleanup: ${error.message}`);
-        return this.#replace(lease, bare, why);
+      const dropped = cleanup || cleanups ? "cleanup" : request.graceMs !== undefined && "grace";
+      if (this.#resume && dropped && REFUSES_CLEANUP.test(error.reason)) {
+        warn(`${JSON.stringify(request.resource)} is leased again without its ${dropped}: ${error.message}`);
+        return this.#replace(lease, dropped === "grace" ? { ...bare, graceMs: undefined } : bare, why);
       }
       if (this.#resume && !isFinal(error)) throw error;
       return this.#lose(lease, `${why}: ${error.message}`);

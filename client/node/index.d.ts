@@ -149,6 +149,7 @@ export interface Watch extends AsyncIterableIterator<EventRecord> {
 
 /** A path, or a URL that begins with `s3://` or `file://`. */
 export type Location = string | URL;
+/** A generator is refused, because it would not run. */
 export type Body<T> = (thing: Temporary) => T | PromiseLike<T>;
 
 export interface BlockOptions {
@@ -159,17 +160,23 @@ export interface BlockOptions {
   labels?: Record<string, string>;
   /**
    * When it is aborted, the call rejects at once with its reason, a `takeOver` leaves its ticket open, and a body that
-   * has not begun never runs. A body that has begun stays protected and may still keep, but does not keep the process
-   * alive. Its block ends when it returns, or when the garbage collector finds that it can never go on.
+   * has not begun never runs. A body that has begun stays protected and may still keep, but its `handOver` and
+   * `endTicket` reject. It does not keep the process alive. Its block ends when it returns, or when the garbage
+   * collector finds that it can never go on.
    */
   signal?: AbortSignal;
 }
 
 export interface NewOptions extends BlockOptions {
-  prefix?: string;
-  suffix?: string;
+  prefix?: string | null;
+  suffix?: string | null;
   /** Such as 0o640, whatever the umask. By default only this user has access. */
-  mode?: number;
+  mode?: number | null;
+}
+
+export interface KeepAsOptions extends CallOptions {
+  /** Such as 0o640. Default: that of the replaced file, or the umask's. */
+  mode?: number | null;
 }
 
 /**
@@ -192,11 +199,11 @@ export interface TemporaryCalls {
   tempFile<T>(dir: Location | undefined, options: NewOptions, body: Body<T>): Promise<T>;
   /**
    * Protect an existing thing, whoever made it or the folder above it. A kept or untracked one gets no lease. Rejects
-   * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it. Given a
-   * ticket, it leaves that open.
+   * with GONE if it is gone or being cleaned, and with TARGET_IN_USE if another namespace owns it. It warns once
+   * where it cannot see whether a root lies above. Given a ticket, it leaves that open until `endTicket`.
    */
-  use<T>(path: Location | Temporary, body: Body<T>): Promise<T>;
-  use<T>(path: Location | Temporary, options: BlockOptions, body: Body<T>): Promise<T>;
+  use<T>(pathOrTicket: Location | Temporary | Uint8Array, body: Body<T>): Promise<T>;
+  use<T>(pathOrTicket: Location | Temporary | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
   /**
    * As `use`, for the thing of a ticket. A body that completes ends the ticket; one that throws does not. Rejects with
    * GONE if the thing went, as it may have if the ticket is delivered twice.
@@ -205,7 +212,7 @@ export interface TemporaryCalls {
   takeOver<T>(ticket: string | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
 }
 
-/** A block waits for each `keep` and `handOver` that its body began, and rejects if one fails unnoticed. */
+/** A block waits for each of these calls that its body began, and rejects if one fails unnoticed. */
 export interface Temporary {
   /** Where a local thing is. It throws for a thing in a bucket, as `bucket` and `key` do for a local one. */
   readonly path: string;
@@ -220,10 +227,26 @@ export interface Temporary {
    */
   keep(options?: CallOptions): Promise<void>;
   /**
-   * A new ticket, which protects it until a `takeOver` completes, or for `ttl`: milliseconds, or a text such as "7d",
-   * up to 30 days. Pass the ticket on as you would a password.
+   * Make it permanent under this name, and replace the file there atomically and durably. It is renamed if this block
+   * alone holds it. Otherwise a file is copied, and a folder is refused. It waits through any outage, or for
+   * `timeoutMs`. Later calls of the block wait for it.
+   *
+   * Rejects with TARGET_IN_USE, TARGET_OVERLAPS or RESOURCE_BEING_CLEANED if a cleanup would delete `path`, with
+   * INVALID_ARGUMENT for a bucket or another mount, and with the `code` EEXIST if the name of a folder is taken.
+   */
+  keepAs(path: Location, options?: KeepAsOptions): Promise<void>;
+  /**
+   * A new ticket, which protects it until the ticket is ended, or for `ttl`: a text such as "7d", up to 30 days. A
+   * number counts milliseconds, and gives a warning. Pass the ticket on as you would a password. If the call rejects,
+   * the ticket that it may have made is ended, so just call it again.
    */
   handOver(ttl: number | string, options?: CallOptions): Promise<string>;
+  /**
+   * End the ticket by which the block was entered, once the work is recorded. The block protects the thing until it
+   * ends. It waits for the block's earlier calls, and rejects if one of them fails that was not awaited before it. If
+   * the cluster does not answer, the ticket is ended later, or expires.
+   */
+  endTicket(): Promise<void>;
   /** Its path or URL. */
   toString(): string;
 }

@@ -4,7 +4,7 @@
 
 const { EventEmitter } = require("node:events");
 const { inspect } = require("node:util");
-const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS, check, checkOptions } = require("./arguments");
+const { CALL, DURATION, FLAG, SIGNAL, TEXT, TEXTS, check, checkBody, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, now, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 
@@ -188,13 +188,13 @@ class Session extends Held {
 
   async withLease(resource, options, body) {
     const { keepResource, ...others } = checkOptions(options, { ...SESSION_ACQUIRE, ...RELEASE });
-    check("body", body, FUNCTION);
+    const run = checkBody(body);
     const lease = await acquireIn(this, resource, others, true);
     const { timeoutMs } = others;
     let result;
     try {
       lease.signal.throwIfAborted();
-      result = await body(lease);
+      result = await run(lease);
       lease.signal.throwIfAborted();
     } catch (error) {
       await leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more

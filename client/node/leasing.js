@@ -5,7 +5,8 @@
 "use strict";
 
 const { randomInt } = require("node:crypto");
-const { GarbageTruckError, invalid, isGone, isOver } = require("./error");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
 const { acquireIn, leave, openSession } = require("./leases");
 const places = require("./places");
 const { shared } = require("./sharing");
@@ -14,17 +15,21 @@ const { emitWarning } = require("./text");
 const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
 const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the acquire
+const WARNINGS_REMEMBERED_MAX = 1024;
+const RETRY_MS_MAX = 1000;
+const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, so waiting may never end
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
 const USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own handOver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
+const KEEP_TOO_OLD = "keepAs, and keep() without a lease, need version 0.5 on every node; upgrade the cluster";
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
-/** Its methods note in a `block` the `lease` that they take for it, also if they fail afterwards. */
+/** Its methods note in a `block` the `leases` that they take, also if they fail afterwards, and its owner's `lease`. */
 class Leasing {
-  /** The answers of FindFolder, each with the place that was `asked` for. */
+  /** The answers of FindFolder, each with the place that was `asked` for, and the promise of its new files' `owner`. */
   #folders = new Map();
   #findFolder = shared(async (key, location, forFolders) => {
     const asked = location ? await places.placeOf(location) : undefined;
@@ -34,6 +39,7 @@ class Leasing {
   });
   /** By TTL: `{ opened, blocks }`, the promise of a session and the blocks that use it. */
   #sessions = new Map();
+  #warned = new Set();
 
   constructor(thread) {
     this.thread = thread;
@@ -48,15 +54,44 @@ class Leasing {
     try {
       return (await this.thread.run("call", [`TemporaryService.${method}`, request, timeoutMs])).message;
     } catch (error) {
-      if (error.reason || !/method not found/i.test(error.message)) throw error;
-      throw new GarbageTruckError("refused", TOO_OLD, { reason: "FEATURE_NOT_BUILT" });
+      if (!isTooOld(error)) throw error;
+      const text = method === "Keep" ? KEEP_TOO_OLD : TOO_OLD;
+      throw new GarbageTruckError("refused", text, { reason: "FEATURE_NOT_BUILT" });
     }
+  }
+
+  /** Without a `timeoutMs`, repeat a call through any outage. A close of the client waits for the present attempt. */
+  async patiently(attempt, timeoutMs) {
+    for (let delayMs = 50; ; delayMs = Math.min(2 * delayMs, RETRY_MS_MAX)) {
+      try {
+        return await this.thread.beforeClose(attempt());
+      } catch (error) {
+        const isOutage = ["unavailable", "outcome-unknown"].includes(error.kind) && !NO_OUTAGE.test(error.reason);
+        if (!isOutage || timeoutMs !== undefined || this.thread.stopped) throw error;
+      }
+      await sleep(delayMs);
+    }
+  }
+
+  /** Keep a thing without a lease. Returns its place as the nodes spell it. */
+  async keep({ place, ticket, isDestination }, timeoutMs) {
+    const request = { ...(ticket ? { ticket } : { place }), isDestination };
+    const send = (holder) => this.call("Keep", { ...request, holder }, timeoutMs);
+    const answer = await this.patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
+    if (answer.token) this.thread.post("noteKeep", [{ place, ticket, earlierToken: answer.token }]);
+    return answer.place;
+  }
+
+  warnOnce(subject, text) {
+    if (this.#warned.has(subject) || this.#warned.size >= WARNINGS_REMEMBERED_MAX) return;
+    this.#warned.add(subject);
+    emitWarning(text);
   }
 
   /** Lease a new name in the folder `dir`, and make the thing. Returns its place. */
   async make(block, dir, how) {
-    const location = dir ? await places.resolved(dir, "dir") : "";
-    const key = `${how.isFolder} ${location}`;
+    const location = dir ? (await places.follow(places.asTyped(dir, "dir"))).real : "";
+    const key = `${how.isFolder} ${process.geteuid?.()} ${location}`;
     const known = this.#folders.get(key);
     try {
       if (known) return await this.#makeIn(block, known, how);
@@ -67,36 +102,51 @@ class Leasing {
     return this.#makeIn(block, this.#folders.get(key) ?? (await this.#findFolder(key, location, how.isFolder)), how);
   }
 
-  async #makeIn(block, folder, { prefix = "", suffix = "", mode, isFolder }) {
+  async #makeIn(block, folder, { prefix, suffix, mode, isFolder }) {
     const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
-    const problem = (await places.sightProblem(folder.place, asked)) || (await places.cleanerProblem(folder, isFolder));
+    let problem = await places.sightProblem(folder.place, asked);
+    problem ||= await places.cleanerProblem(folder, isFolder, await (folder.owner ??= places.ownerOfNewFiles(folder)));
     if (problem) throw invalid("dir", `${problem}; your roots are: ${choices}`);
-    const name = prefix + drawName() + suffix + (nameParameter === "prefix" ? "/" : "");
-    const parameters = { ...cleanup.parameters, [nameParameter]: cleanup.parameters[nameParameter] + name };
-    await this.#acquire(block, resourcePrefix + name, { cleanup: { ...parameters, handler: cleanup.handler } });
-    const place = { ...folder.place, path: folder.place.path ? `${folder.place.path}/${name}` : name };
-    if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode, isFolder);
+    const name = [prefix, drawName(), suffix, nameParameter === "prefix" ? "/" : ""].join("");
+    const place = { ...folder.place, path: cleanup.parameters[nameParameter] + name };
+    const own = { ...cleanup.parameters, [nameParameter]: place.path, handler: cleanup.handler };
+    await this.#acquire(block, resourcePrefix + name, { cleanup: own, root: places.seenRoot(place) });
+    if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode ?? undefined, isFolder);
     return place;
   }
 
-  /** Lease the owner of `location`, or of the thing of the block's ticket. Returns the thing's place. */
+  /** Protect `location` and the way to it, or the thing of the block's ticket. Returns the thing's place. */
   async find(block, location) {
+    if (block.ticket) return this.#protect(block);
+    const { real, passed } = await places.follow(places.asTyped(location, "path"));
+    for (const each of passed) {
+      const place = await places.placeOf(each);
+      if (place.root || places.DRAWN_NAME.test(`${place.path} ${place.mount}`)) await this.#protect(block, place);
+    }
+    const place = await this.#protect(block, await places.placeOf(real));
+    block.isPart ||= block.leases.length > 0 && !block.lease;
+    return place;
+  }
+
+  /** Lease the owner of a place, or of the ticket's thing, if it has one. */
+  async #protect(block, asked) {
     const { ticket } = block;
-    const asked = ticket ? undefined : await places.placeOf(await places.resolved(location, "path"));
     for (let looks = 1; ; looks++) {
       const wasMissing = asked && (await places.isMissing(asked)); // what appears later may have an owner
       const found = await this.call("FindOwner", { place: asked, ticket });
-      const { place, resource, generation } = found;
+      const { place, resource, generation, isPart, doubt } = found;
+      const location = places.locationOf(place);
+      Object.assign(block, { lease: null, isPart, isKept: isPart && found.isKept });
       const problem = await places.sightProblem(place, asked);
       if (problem) throw invalid(ticket ? "ticket" : "path", problem);
       if ((ticket || !resource) && (wasMissing || (await places.isMissing(place)))) {
-        const text = `${places.locationOf(place)} ${ticket ? "was removed" : NOT_THERE}`;
+        const text = `${location} ${ticket ? "was removed" : NOT_THERE}`;
         throw new GarbageTruckError("refused", text, { reason: "GONE" });
       }
       try {
         if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket });
-        if (found.ticketWasUsed) emitWarning(`the ticket of ${places.locationOf(place)} ${USED_BEFORE}`);
-        block.isPart = found.isPart;
+        if (found.ticketWasUsed) emitWarning(`the ticket of ${location} ${USED_BEFORE}`);
+        if (doubt) this.warnOnce(doubt, `\`use\` protects nothing at ${location}: ${doubt}`);
         return place;
       } catch (error) {
         if (looks === LOOK_UPS_MAX || !isGone(error)) throw error;
@@ -113,6 +163,7 @@ class Leasing {
       try {
         session = await opened;
         block.lease = await acquireIn(session, resource, { ...terms, ...fields }, true);
+        block.leases.push(block.lease);
         return;
       } catch (error) {
         const hasEnded = error.kind === "lost" || isOver(error);
@@ -133,13 +184,12 @@ class Leasing {
     return this.#sessions.set(ttlMs, { opened, blocks: new Set() }).get(ttlMs);
   }
 
-  /** End the lease of a block, unless it has none, or a keep or a loss has ended it. */
+  /** End the leases of a block, except those that a keep or a loss has ended. */
   async end(block) {
-    try {
-      if (block.lease?.remainingMs || block.lease?.inDoubt) await leave(block.lease, {});
-    } finally {
-      this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
-    }
+    const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
+    const results = await Promise.allSettled(held.map((each) => leave(each, {})));
+    this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
+    for (const result of results) if (result.status === "rejected") throw result.reason;
   }
 }
 

@@ -2,18 +2,26 @@
 // It agrees with client/temporary/places.py, and runs on the program's thread, so a hanging disk delays no heartbeat.
 "use strict";
 
+const { randomUUID } = require("node:crypto");
 const fs = require("node:fs/promises");
 const os = require("node:os");
 const path = require("node:path");
 const { fileURLToPath } = require("node:url");
 const { invalid } = require("./error");
-const { HOST_FILE } = require("./host");
+const { HOST_FILE, machineOf } = require("./host");
+const { isOnSameMount, isSameFile, viewsOf } = require("./mounts");
 const { shared } = require("./sharing");
+const { escaped } = require("./text");
 
 const ID_FILE = ".garbagetruck-fence-id";
 const HANDLER_FILE = ".garbagetruck-handler";
 const BUCKET_SCHEME = "s3://";
+const PROBE_PREFIX = ".garbagetruck-probe-";
+const DRAWN_NAME = /gt0[a-z2-7]{13}/;
+const NOT_THERE = ["ENOENT", "ENOTDIR", "ENAMETOOLONG"];
+const O_TMPFILE = 0o20000000 | fs.constants.O_DIRECTORY; // of Linux
 const MARK_BYTES_MAX = 256;
+const LINKS_MAX = 40;
 const CREATE_TRIES_MAX = 5; // a handler with `remove_empty_folders` may remove the parent just before a thing is made
 const [PERMISSIONS, SET_GROUP, STICKY, WRITE, SEARCH] = [0o7777, 0o2000, 0o1000, 0o2, 0o1];
 
@@ -24,42 +32,103 @@ const locationOf = (place) => (isInBucket(place) ? `${place.root}/${place.path}`
 const ignoring = (...codes) => (error) => {
   if (!codes.includes(error.code)) throw error;
 };
-const statOf = (file) => fs.stat(file).catch(ignoring("ENOENT", "ENOTDIR"));
+const statOf = (file) => fs.stat(file).catch(ignoring(...NOT_THERE));
+const isThere = (name) => fs.lstat(name).then(() => true, () => false);
+const isLink = (name) => fs.lstat(name).then((found) => found.isSymbolicLink(), () => false);
 
 /** An absolute path, and then each folder above it. */
 function upwards(file) {
   return path.dirname(file) === file ? [file] : [file, ...upwards(path.dirname(file))];
 }
 
-/** The URL of a bucket, or the absolute path without symbolic links. The end of a path need not exist. */
-async function resolved(text, field) {
+/** The `file` itself, or the nearest folder above it that exists, with what `stat` says of it. */
+async function nearest(file) {
+  const found = await statOf(file);
+  return found || path.dirname(file) === file ? { ...found, file } : nearest(path.dirname(file));
+}
+
+/** The URL of an object, or the absolute path with its links and `..`, which `path.resolve` would misread. */
+function asTyped(text, field) {
   if (text.startsWith(BUCKET_SCHEME)) return text;
-  if (text.startsWith("file:///")) return realPath(fileURLToPath(text));
+  if (text.startsWith("file:///")) return fileURLToPath(text);
   if (text.includes("://") || text.startsWith("s3:/")) { // `path.join` drops the second slash
     throw invalid(field, `"${text}" is neither a path nor a text that begins with s3://; give one of those`);
   }
-  return realPath(text.startsWith("~/") ? os.homedir() + text.slice(1) : text);
+  if (text.startsWith("~/")) return os.homedir() + text.slice(1);
+  if (process.platform === "win32") return path.resolve(text); // as Windows reads it
+  return path.isAbsolute(text) ? text : `${process.cwd()}/${text}`;
 }
 
-function realPath(file) {
-  const [parent, name] = [path.dirname(file), path.basename(file)];
-  return fs.realpath(file).catch(async () => (parent === file ? file : path.join(await realPath(parent), name)));
+/**
+ * `real`: the URL, or the path without links, whose end need not exist. `passed`: what the path needs besides its end,
+ * and may be temporary: its links, and the drawn names that `..` leaves.
+ */
+async function follow(typed) {
+  const real = typed.startsWith(BUCKET_SCHEME) ? typed : await fs.realpath(typed).catch(() => {});
+  const passed = [];
+  let [at, left] = ["", []];
+  const turnTo = (target) => {
+    const { root } = path.parse(target);
+    [at, left] = [root || at, [...target.slice(root.length).split(path.sep), ...left]];
+  };
+  if (real !== typed) turnTo(typed);
+  for (let links = 0; left.length; ) {
+    const name = left.shift();
+    const next = path.join(at, name);
+    const target = links < LINKS_MAX && (await fs.readlink(next).catch(() => {}));
+    if (name === ".." && DRAWN_NAME.test(path.basename(at))) passed.push(at);
+    if (target) {
+      links++;
+      passed.push(next);
+      turnTo(target);
+    } else at = next;
+  }
+  return { real: real ?? at, passed };
 }
 
-/** `location` is `resolved`. */
+/** Where a rename to this path puts a thing. It replaces a link, and does not follow it. */
+async function realName(typed) {
+  return path.join((await follow(path.dirname(typed))).real, path.basename(typed));
+}
+
+/** The `place` of `realName`. `named` has its root as the program has typed it, so that a keep is named so. */
+async function placeOfName(typed) {
+  const place = await placeOf(await realName(typed));
+  const plain = path.resolve(typed);
+  const root = place.root && plain.endsWith(`/${place.path}`) && plain.slice(0, -place.path.length - 1);
+  return { place, named: root && (await follow(root)).real === place.root ? { ...place, root } : place };
+}
+
+/** `location` has no links, except as its last name. A bind mount is followed to where this process sees more. */
 async function placeOf(location) {
   if (location.startsWith(BUCKET_SCHEME)) {
     const [bucket, ...key] = location.slice(BUCKET_SCHEME.length).split("/");
     return { root: BUCKET_SCHEME + bucket, path: key.join("/") };
   }
-  for (const root of upwards(location)) {
-    const [rootId, host] = await Promise.all([mark(root, ID_FILE), mark(root, HOST_FILE)]);
-    const below = path.relative(root, location).replaceAll(path.sep, "/");
-    if (rootId || host) return { root, path: below, rootId, host, handler: await mark(root, HANDLER_FILE) };
+  const place = await belowMarks(location);
+  if (place.root && (await isOnSameMount(place.root, location))) return place;
+  const { mount, widest, others } = await viewsOf(location);
+  for (const other of others) {
+    const found = await belowMarks(other);
+    if (found.root) return found;
   }
-  return { root: "", path: location };
+  if (!mount) return place;
+  const named = mount.folder === "/" ? mount.source : `${mount.source}[${mount.folder}]`;
+  const isInSight = !DRAWN_NAME.test(`${named} ${others.at(-1)}`) && (widest.isWhole || widest.point === "/");
+  return isInSight ? place : { ...place, mount: escaped(named) };
 }
 
+/** A link is a thing of its own, also if it leads to a root. */
+async function belowMarks(file) {
+  for (const root of upwards(file).slice((await isLink(file)) ? 1 : 0)) {
+    const [rootId, host] = await Promise.all([mark(root, ID_FILE), mark(root, HOST_FILE)]);
+    const below = path.relative(root, file).replaceAll(path.sep, "/");
+    if (rootId || host) return { root, path: below, rootId, host, handler: await mark(root, HANDLER_FILE) };
+  }
+  return { root: "", path: file };
+}
+
+/** Empty if there is none, or if the folder is closed to this user. It throws if nobody can tell. */
 const mark = (root, name) => readMark(path.join(root, name));
 
 /** Thousands of blocks that each opened the file would use up the process's descriptors. */
@@ -69,14 +138,16 @@ const readMark = shared(async (name) => {
     file = await fs.open(name, fs.constants.O_RDONLY | fs.constants.O_NONBLOCK);
     const { buffer, bytesRead } = await file.read(Buffer.alloc(MARK_BYTES_MAX));
     return buffer.toString("utf8", 0, bytesRead).trim();
-  } catch {
-    return "";
+  } catch ({ code }) {
+    const isClosed = ["EACCES", "EPERM", "ERR_ACCESS_DENIED"].includes(code) && !(await isThere(name));
+    if (isClosed || [...NOT_THERE, "ELOOP", "EINVAL"].includes(code)) return "";
+    throw invalid(name, `says whether that folder is a root, but cannot be read (${code}); mend that, and try again`);
   } finally {
     await file?.close();
   }
 });
 
-/** The nodes look into buckets. */
+/** The nodes look into buckets. It throws if nobody can tell. */
 async function isMissing(place) {
   return !isInBucket(place) && !(await statOf(locationOf(place)));
 }
@@ -89,31 +160,67 @@ async function sightProblem(place, asked) {
   if ((await mark(root, ID_FILE)) !== rootId) {
     return `this program does not see the nodes' root ${root}; mount it at that path, readable for this user`;
   }
-  if (!asked || asked.root === root) return "";
-  const [ours, theirs] = await Promise.all([asked.root, root].map((each) => fs.stat(each, { bigint: true })));
-  const isSame = ours.dev === theirs.dev && ours.ino === theirs.ino;
+  const isSame = !asked || asked.root === root || (await isSameFile(asked.root, root).catch(ignoring(...NOT_THERE)));
   return isSame ? "" : `${asked.root} is only a copy of the nodes' root ${root}`;
 }
 
+/** For the `root` of a first acquire. Call it after `sightProblem`. */
+function seenRoot(place) {
+  const { root, rootId, host } = place;
+  return isInBucket(place) ? undefined : { path: root, id: rootId || host, machine: host && machineOf(root) };
+}
+
+/** Some storage assigns an owner of its own choice, so this makes a file without a name. Undefined: it is not known. */
+async function ownerOfNewFiles({ place, cleanerUid }) {
+  if (isInBucket(place) || !(place.host || cleanerUid)) return undefined;
+  let file;
+  try {
+    const folder = (await nearest(locationOf(place))).file;
+    const probe = path.join(folder, PROBE_PREFIX + randomUUID());
+    if (process.platform === "linux") file = await fs.open(folder, O_TMPFILE | fs.constants.O_RDWR).catch(() => {});
+    if (!file) {
+      file = await fs.open(probe, "wx", 0o600);
+      await fs.unlink(probe);
+    }
+    return (await file.stat()).uid;
+  } catch {
+    return undefined;
+  } finally {
+    await file?.close();
+  }
+}
+
 /** Why a thing that this process makes in the folder could not be deleted; empty if it could. */
-async function cleanerProblem({ place, cleanerUid, cleanerGids }, forFolders) {
+async function cleanerProblem({ place, cleanerUid, cleanerGids }, forFolders, owner = process.geteuid?.()) {
   if (isInBucket(place)) return "";
   const wanted = upwards(locationOf(place)).slice(0, place.path ? place.path.split("/").length + 1 : 1);
   const found = await Promise.all(wanted.map(async (folder) => ({ folder, ...(await statOf(folder)) })));
   const present = found.filter((each) => each.mode);
-  if (present[0].dev !== present.at(-1).dev) {
-    return `${present[0].folder} is on another file system than its root ${place.root}, and cleanups stay on that one`;
-  }
+  const problem = present.length > 1 && (await detour(present.at(-1), present[0]));
+  if (problem) return problem;
   const worker = place.host && (await fs.stat(path.join(place.root, HANDLER_FILE)));
   const [uid, gids] = worker ? [worker.uid, [worker.gid]] : [cleanerUid, cleanerGids];
-  if (!uid || !process.geteuid || uid === process.geteuid()) return "";
+  if (!uid || !process.geteuid || uid === owner) return "";
   const cleaner = `user ${uid}, who cleans ${place.root},`;
   if (forFolders) {
     const remedy = "run this program as that user, or start a `garbagetruck worker --root` as this one";
-    return `${cleaner} could not delete the private folders of user ${process.geteuid()}; ${remedy}`;
+    return `${cleaner} could not delete the private folders of user ${owner}; ${remedy}`;
   }
   const closed = closedFolder(present, uid, gids, present.length < wanted.length);
   return closed ? `${cleaner} could not delete files in ${closed.folder}; share its group, with mode 2770` : "";
+}
+
+/** Why the cleaner, on its way from the root, would not come to this folder. */
+async function detour({ folder: root, dev: rootDev }, { folder, dev }) {
+  const [realRoot, real] = await Promise.all([root, folder].map(async (each) => (await follow(each)).real));
+  if (real !== path.join(realRoot, path.relative(root, folder))) {
+    return `${folder} leads through a link, and cleanups follow none`;
+  }
+  if (dev !== rootDev) {
+    return `${folder} is on another file system than its root ${root}, and cleanups stay on that one`;
+  }
+  if ((await isOnSameMount(realRoot, real)) || (await viewsOf(real)).others.includes(real)) return "";
+  return `another folder is mounted at ${folder}, which the cleaner of ${root} may not see`;
 }
 
 /** The folder that keeps a user from deleting in the first of `folders`, or in a new one like it. They go upwards. */
@@ -130,16 +237,23 @@ function closedFolder(folders, uid, gids, isNew) {
 
 /** Make a new file or folder, and its missing parents. It is private, or has `mode` whatever the umask. */
 async function create(file, mode, isFolder) {
+  const make = () => (isFolder ? fs.mkdir(file, 0o700) : fs.writeFile(file, "", { flag: "wx", mode: 0o600 }));
+  await withParents(file, make, true);
+  if (mode !== undefined) await fs.chmod(file, mode | ((await fs.stat(file)).mode & SET_GROUP));
+}
+
+/** Call `make`, and again after the missing parents of `file` were made. */
+async function withParents(file, make, isInRoot) {
+  const parent = path.dirname(file);
   for (let tries = 1; ; tries++) {
     try {
-      await (isFolder ? fs.mkdir(file, 0o700) : fs.writeFile(file, "", { flag: "wx", mode: 0o600 }));
-      break;
+      return await make();
     } catch (error) {
       if (error.code !== "ENOENT" || tries === CREATE_TRIES_MAX) throw error;
-      await createLikeParent(path.dirname(file)).catch(ignoring("ENOENT", "EEXIST"));
     }
+    const making = isInRoot ? createLikeParent(parent) : fs.mkdir(parent, { recursive: true });
+    await making.catch(ignoring("ENOENT", "EEXIST"));
   }
-  if (mode !== undefined) await fs.chmod(file, mode | ((await fs.stat(file)).mode & SET_GROUP));
 }
 
 /** With the parent's group and mode, so that the same users can write and clean there. */
@@ -153,5 +267,7 @@ async function createLikeParent(folder) {
 }
 
 module.exports = {
-  BUCKET_SCHEME, cleanerProblem, create, isInBucket, isMissing, locationOf, placeOf, resolved, sightProblem,
+  BUCKET_SCHEME, DRAWN_NAME, SET_GROUP, asTyped, cleanerProblem, create, follow, ignoring, isInBucket, isMissing,
+  isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName, realName, seenRoot, sightProblem, upwards,
+  withParents,
 };

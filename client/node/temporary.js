@@ -1,7 +1,7 @@
 // The blocks of `tempDir`, `tempFile`, `use` and `takeOver`: leases for programs that know only paths and URLs.
 //
 // - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
-// - A ticket ends only with a block that completed, and before that block's lease.
+// - A ticket ends only with a block that completed, or at the program's word, and before that block's lease.
 // - A block waits for the calls that its body began, and fails with one whose failure the program never looked at.
 // - An abort rejects the call at once. The protection lasts until the body has ended, or can never go on (I15).
 "use strict";
@@ -10,20 +10,31 @@ const { randomBytes } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
-const { check, checkOptions, isRecord, msOf } = require("./arguments");
-const { GarbageTruckError, callSite, invalid, isGone } = require("./error");
+const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
+const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
+const { keepAs } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, generationOf, letProcessEnd } = require("./leases");
-const { BUCKET_SCHEME, isInBucket, locationOf } = require("./places");
+const { BUCKET_SCHEME, DRAWN_NAME, isInBucket, isMissing, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
+const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
-const AFFIX = ["a text without slashes; name folders in `dir`", (value) => TEXT[1](value) && !/[/\\\0]/.test(value)];
-const MODE = ["permissions such as 0o640", (value) => COUNT[1](value) && value <= 0o7777];
+const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
+const AFFIX = [
+  "a text without slashes; name folders in `dir`",
+  (value) => value === null || (TEXT[1](value) && !/[/\\\0]/.test(value)),
+];
+const isDecimal = (mode) => mode > 0o777 && (mode & 0o600) !== 0o600 && /^[0-7]+$/.test(mode); // 644 means 0o1204
+const MODE = [
+  'permissions such as 0o644, with the "0o"',
+  (value) => value === null || (COUNT[1](value) && value <= 0o7777 && !isDecimal(value)),
+];
 const LOCATION = ["a path, or a URL such as s3://bucket/tmp/", (value) => TEXT[1](value) && /^[^\0]+$/.test(value)];
 const TICKET = ["the text that `await handOver(ttl)` gave", (value) => TEXT[1](value) && value.trim()];
 const BODY = ["a function, as in `await tempDir(async (work) => …)`", FUNCTION[1]];
+const UNREF = { ref: false };
 const TERMS = { graceMs: DURATION, ttlMs: DURATION, labels: TEXTS, signal: SIGNAL };
 const NEW = { ...TERMS, prefix: AFFIX, suffix: AFFIX, mode: MODE };
 
@@ -31,6 +42,7 @@ const NEW = { ...TERMS, prefix: AFFIX, suffix: AFFIX, mode: MODE };
 class Watched extends Promise {
   static [Symbol.species] = Promise;
   isWatched = false;
+  isOver = false;
 
   then(...handlers) {
     this.isWatched = true;
@@ -39,27 +51,36 @@ class Watched extends Promise {
 
   /** Resolves to the failure, if there is one. That does not count as a look. */
   get failure() {
-    return super.then(() => undefined, (error) => error);
+    return super.then(() => undefined, (error) => error).finally(() => (this.isOver = true));
   }
 }
 
-/** One run of a body. `Leasing` sets `lease` and `isPart`. It refers to neither the body nor the signal. */
+/** One run of a body. `Leasing` and `keepAs` set its public fields. It refers to neither the body nor the signal. */
 class Block {
   /** Ends an aborted block when its `#run` is collected, because nothing is left that could wake its body. */
-  static #aborted = new FinalizationRegistry((block) => block.#end().catch(() => {}));
+  static #aborted = new FinalizationRegistry(async (block) => {
+    for (const { failure } of block.#calls) await failure;
+    await block.#end().catch(() => {});
+  });
 
+  /** That of the thing's owner. `leases` also has those of the folders with a link that leads to the thing. */
   lease = null;
+  leases = [];
   isPart = false;
+  isKept = false;
   place;
-  #leasing;
+  renamedTo;
   #isOpen = false;
+  #isAborted = false;
+  #hasHandedOver = false;
   #calls = [];
   #keeping;
-  #isKept = false;
+  /** Resolves when the latest `keepAs` has ended. Later calls wait for it, because it may rename the thing. */
+  #keepingAs;
+  #takingBack = [];
 
   constructor(leasing, { ttlMs = SESSION_TTL_MS_DEFAULT, graceMs, labels }, ticket, endsTicket) {
-    this.#leasing = leasing;
-    Object.assign(this, { terms: { ttlMs, graceMs, labels }, ticket, endsTicket });
+    Object.assign(this, { leasing, terms: { ttlMs, graceMs, labels }, ticket, endsTicket });
   }
 
   /** `begin` protects the thing, and returns its place. */
@@ -70,7 +91,8 @@ class Block {
   async #run(begin, body, signal, rejectEarly) {
     const abort = () => {
       rejectEarly(signal.reason);
-      if (this.lease) letProcessEnd(this.lease);
+      this.#isAborted = true;
+      this.leases.forEach(letProcessEnd);
       Block.#aborted.register(abort, this, this); // from now on, only this call refers to `abort`
     };
     let result;
@@ -78,26 +100,36 @@ class Block {
     signal?.addEventListener("abort", abort, { once: true });
     try {
       try {
-        this.place = await begin(this.#leasing, this);
-        for (const each of [signal, this.lease?.signal]) each?.throwIfAborted();
+        this.place = await begin(this.leasing, this);
+        this.#requireAll(signal);
         result = await this.#runBody(body, signal);
       } finally {
         signal?.removeEventListener("abort", abort);
         Block.#aborted.unregister(this);
       }
-      for (const each of [signal, this.lease?.signal]) each?.throwIfAborted();
-      if (this.endsTicket) await this.#leasing.thread.run("endTicket", [this.ticket]);
+      this.#requireAll(signal);
+      if (this.endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {
       await this.#end().catch(() => {}); // the first error matters more
       throw error;
     }
-    await this.#end();
+    await this.#end().catch((error) => this.#isMoved || Promise.reject(error));
     return result;
+  }
+
+  /** Whether `keepAs` has renamed all that the leases protect, so that their loss does no harm. */
+  get #isMoved() {
+    return Boolean(this.renamedTo) && !this.isPart;
+  }
+
+  #requireAll(signal) {
+    signal?.throwIfAborted();
+    if (!this.#isMoved) for (const each of this.leases) each.signal.throwIfAborted();
   }
 
   async #runBody(body, signal) {
     this.#isOpen = true;
-    const [ran] = await Promise.allSettled([(async () => body(new Temporary(this)))()]);
+    const [ran] = await Promise.allSettled([body(new Temporary(this))]);
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
     this.#isOpen = false;
@@ -110,8 +142,9 @@ class Block {
 
   /** A keep that is still under way has outlasted its `timeoutMs`. It goes on, and no release may overtake it. */
   async #end() {
-    const end = () => this.#leasing.end(this);
+    const end = () => this.leasing.end(this);
     this.#isOpen = false;
+    if (this.#takingBack.length) await Promise.race([Promise.all(this.#takingBack), sleep(TAKE_BACK_MS, 0, UNREF)]);
     if (this.#keeping) this.#keeping.finally(end).catch(() => {});
     else await end();
   }
@@ -120,54 +153,127 @@ class Block {
   call(called, work) {
     const located = callSite(called);
     if (!this.#isOpen) return Promise.reject(located(invalid(called.name, ONLY_IN_BLOCK)));
-    const call = Watched.resolve(work().catch((error) => Promise.reject(located(error))));
+    const working = this.#keepingAs?.then(work) ?? work();
+    const call = Watched.resolve(working.catch((error) => Promise.reject(located(error))));
     this.#calls.push({ call, failure: call.failure });
+    if (called.name === "keepAs") this.#keepingAs = call.failure;
     return call;
+  }
+
+  /** The failures of the calls whose outcome the program has not seen yet. */
+  get unseen() {
+    return this.#calls.filter(({ call }) => !call.isOver || !call.isWatched).map(({ failure }) => failure);
+  }
+
+  requireThing(method) {
+    if (this.renamedTo) throw invalid(method, `keepAs has renamed it; call use(${inspect(this.renamedTo)}, …)`);
+  }
+
+  requireLease(method) {
+    const { lease } = this;
+    const isOver = lease && !lease.remainingMs && !lease.inDoubt;
+    if (lease?.lost) throw lease.signal.reason;
+    if (isOver && !this.isKept && !this.#keeping) throw invalid(method, "the block's lease was released before");
+  }
+
+  #requireCaller(method, outcome) {
+    if (this.#isAborted) throw invalid(method, `the block was aborted, so ${outcome}`);
   }
 
   async keep(options) {
     const { timeoutMs } = checkOptions(options, CALL);
     const location = locationOf(this.place);
-    if (this.isPart) {
-      throw invalid("keep", `${location} is a part of a leased folder; keep that, or copy this into a tempFile`);
-    }
-    if (!this.lease || this.#isKept) return;
-    this.#keeping ??= this.#leasing.thread.beforeClose(this.#sendKeep()).finally(() => (this.#keeping = undefined));
+    this.requireThing("keep");
+    if (this.isKept) return;
+    if (this.isPart) throw invalid("keep", `${location} is a part of a leased folder; keep that, or use keepAs`);
+    this.#keeping ??= (this.lease ? this.leasing.thread.beforeClose(this.#keepByLease()) : this.#keepByTarget())
+      .then(() => void (this.isKept = true))
+      .finally(() => (this.#keeping = undefined));
     if (timeoutMs === undefined) return this.#keeping;
     const keeping = this.#keeping;
-    if ((await Promise.race([keeping, sleep(timeoutMs, "late", { ref: false })])) !== "late") return;
+    if ((await Promise.race([keeping, sleep(timeoutMs, "late", UNREF)])) !== "late") return;
     keeping.catch((error) => emitWarning(`${location} could not be kept: ${error.message}`));
-    const text = `the keep of ${location} is not confirmed yet; the session sends it again`;
+    const text = `the keep of ${location} is not confirmed yet; the client sends it again`;
     throw new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
   }
 
-  async #sendKeep() {
-    const { lease } = this;
+  async #keepByLease() {
+    const { lease, place, ticket } = this;
+    this.requireLease("keep");
+    await lease.release({ keepResource: true }).catch((error) => Promise.reject(lease.signal.reason ?? error));
+    const kept = { place, ticket, earlierToken: lease.fencingToken, earlierLeaseId: lease.id };
+    this.leasing.thread.post("noteKeep", [kept]);
+  }
+
+  async #keepByTarget() {
+    const { place, ticket } = this;
     try {
-      if (!lease.remainingMs && !lease.inDoubt) throw invalid("keep", "the block's lease was released before");
-      await lease.release({ keepResource: true });
-      this.#isKept = true;
+      if (place.root || place.mount) await this.leasing.keep({ place, ticket });
     } catch (error) {
-      throw lease.signal.reason ?? error;
+      // An older node admits a ticket, or a drawn name, without an owner only if it is kept.
+      if (error.reason !== "FEATURE_NOT_BUILT" || !(ticket || DRAWN_NAME.test(place.path))) throw error;
     }
+    if (!(await isMissing(place))) return; // nothing protected it until now
+    throw new GarbageTruckError("refused", `${locationOf(place)} was removed before it was kept`, { reason: "GONE" });
+  }
+
+  async keepAs(path, options) {
+    await keepAs(this, check("path", textOf(path), LOCATION), checkOptions(options, { ...CALL, mode: MODE }));
+  }
+
+  /** Whether the block's lease is the only claim on the thing. */
+  async isAlone(timeoutMs) {
+    const { lease, leasing, place } = this;
+    this.requireLease("keepAs");
+    if (!lease || this.ticket || this.#hasHandedOver || this.isKept || this.#keeping) return false;
+    const ask = () => leasing.call("FindOwner", { place, leaseId: lease.id }, timeoutMs);
+    return (await leasing.patiently(ask, timeoutMs)).isAlone;
   }
 
   async handOver(ttl, options) {
     const { timeoutMs } = checkOptions(options, CALL);
     const thing = this.ticket ? { ticket: this.ticket } : { place: this.place };
     const request = { ...thing, ttlMs: msOf("ttl", ttl), secret: randomBytes(SECRET_BYTES) };
-    const make = async (generation) => {
-      this.lease?.signal.throwIfAborted();
-      return (await this.#leasing.call("HandOver", { ...request, generation }, timeoutMs)).ticket;
-    };
-    if (!this.lease || this.#isKept) return make(0);
+    if (COUNT[1](ttl)) this.leasing.warnOnce("ttl", `handOver(${ttl}) means ${ttl / 1000} s; ${BARE_NUMBER}`);
+    this.requireThing("handOver");
+    this.#requireCaller("handOver", "no ticket is made");
+    this.#hasHandedOver = true;
+    let ticket;
     try {
-      return await make(generationOf(this.lease));
+      ticket = await this.#makeTicket(request, timeoutMs);
+      this.#requireCaller("handOver", "its ticket is ended");
+      return ticket;
     } catch (error) {
-      if (!isGone(error)) throw error;
-      await beatNow(this.lease); // a restore may have lost the lease
-      return make(generationOf(this.lease));
+      const { thread } = this.leasing;
+      if (this.lease && (ticket || mayHaveApplied(error))) { // the ticket of a permanent thing may just expire
+        this.#takingBack.push(thread.beforeClose(thread.run("takeBack", [request])).catch(() => {}));
+      }
+      throw error;
     }
+  }
+
+  async #makeTicket(request, timeoutMs) {
+    const lease = this.isKept ? null : this.lease;
+    const make = async () => {
+      this.lease?.signal.throwIfAborted();
+      request.generation = lease ? generationOf(lease) : 0;
+      return (await this.leasing.call("HandOver", request, timeoutMs)).ticket;
+    };
+    return make().catch(async (error) => {
+      if (!lease || !isGone(error)) throw error;
+      await beatNow(lease); // a restore may have lost the lease
+      return make();
+    });
+  }
+
+  async endTicket(unseen) {
+    const failure = (await Promise.all(unseen)).find(Boolean);
+    if (!this.ticket) throw invalid("endTicket", "the block was not entered by a ticket; write `use(ticket, …)`");
+    if (failure) throw invalid("endTicket", `the ticket stays open, because a call failed: ${failure.message}`);
+    this.#requireCaller("endTicket", "its ticket stays open");
+    this.lease?.signal.throwIfAborted();
+    this.endsTicket = false;
+    await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
   }
 }
 
@@ -198,15 +304,24 @@ class Temporary {
   }
 
   get lease() {
-    return this.#block.lease;
+    return this.#block.leases.at(-1) ?? null;
   }
 
   keep(options) {
     return this.#block.call(this.keep, () => this.#block.keep(options));
   }
 
+  keepAs(path, options) {
+    return this.#block.call(this.keepAs, () => this.#block.keepAs(path, options));
+  }
+
   handOver(ttl, options) {
     return this.#block.call(this.handOver, () => this.#block.handOver(ttl, options));
+  }
+
+  endTicket() {
+    const { unseen } = this.#block;
+    return this.#block.call(this.endTicket, () => this.#block.endTicket(unseen));
   }
 
   toString() {
@@ -230,10 +345,15 @@ function textOf(given) {
   return given instanceof URL || given instanceof Temporary ? String(given) : given;
 }
 
+/** Also one that is cut short, or has quotes around it. The node then says what is wrong with it. */
+async function isTicket(text) {
+  return TICKET_FORM.test(text.trim()) || (text.includes("gtt_") && !/[/\\]/.test(text) && !(await isThere(text)));
+}
+
 /** The body comes last, and the options before it may be left out. */
 function optionsAndBody(given, rules) {
   const [options, body] = given.length > 1 ? given : [undefined, ...given];
-  return { options: checkOptions(options, rules), body: check("body", body, BODY) };
+  return { options: checkOptions(options, rules), body: checkBody(body, BODY) };
 }
 
 /** `borrow(work)` calls `work` with the `Leasing` of a client. */
@@ -264,8 +384,10 @@ function temporaryCalls(borrow) {
 
   async function use(path, ...given) {
     const location = check("path", textOf(path), LOCATION);
-    const ticket = TICKET_FORM.exec(location.trim())?.[0];
-    return run(use, { ...optionsAndBody(given, TERMS), ticket }, (leasing, block) => leasing.find(block, location));
+    return run(use, optionsAndBody(given, TERMS), async (leasing, block) => {
+      if (await isTicket(location)) block.ticket = location.trim();
+      return leasing.find(block, location);
+    });
   }
 
   async function takeOver(text, ...given) {

@@ -2,14 +2,16 @@
 "use strict";
 
 const UNPRINTABLE = /(?! )[\p{C}\p{Z}]/gu;
+const TICKET = /(gtt_[\w-]{4})[\w-]{20,}/g; // what stays is a part of its checksum
 
 function escape(character) {
   if (character === "\n") return "\\n";
   return character.replace(/[^]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
 
+/** The text of every error and warning passes here, so none shows a ticket. */
 function escaped(text) {
-  return String(text).replace(UNPRINTABLE, escape);
+  return String(text).replace(TICKET, "$1[hidden]").replace(UNPRINTABLE, escape);
 }
 
 /** For names that may differ only in their Unicode form, and so look alike. */

@@ -4,9 +4,11 @@
 "use strict";
 
 const { port } = require("node:worker_threads").workerData;
-const { acquire, call, connect, defaultHolder, endTicket, read, release, temporaryHolder } = require("./calls");
+const { acquire, call, connect, defaultHolder, read, release, temporaryHolder } = require("./calls");
+const { endTicket, takeBack } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
+const { noteKeep } = require("./keeps");
 const { Poller } = require("./poller");
 const { Watcher } = require("./watcher");
 
@@ -23,6 +25,8 @@ const COMMANDS = {
   defaultHolder,
   temporaryHolder,
   endTicket,
+  takeBack,
+  noteKeep,
   async open(key, request, resume) {
     const heartbeat = new Heartbeat(key, resume);
     const known = await heartbeat.open(request);

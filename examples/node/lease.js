@@ -10,7 +10,7 @@
 "use strict";
 
 const { readFile, writeFile } = require("node:fs/promises");
-const { takeOver, tempFile } = require("garbagetruck-cluster");
+const { tempFile, use } = require("garbagetruck-cluster");
 
 async function main() {
   const ticket = await tempFile({ suffix: ".txt" }, async (draft) => {
@@ -19,7 +19,10 @@ async function main() {
   });
 
   // Usually in another process. The file goes after this block.
-  await takeOver(ticket, async (draft) => console.log(`${draft}: ${await readFile(draft.path, "utf8")}`));
+  await use(ticket, async (draft) => {
+    console.log(`${draft}: ${await readFile(draft.path, "utf8")}`);
+    await draft.endTicket(); // without this, it stays until the ticket expires
+  });
 }
 
 main();

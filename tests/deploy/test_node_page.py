@@ -28,14 +28,16 @@ TEMPORARY = """
     const ticket: string = await tempFile("s3://media/tmp/", { suffix: ".jpg" }, (upload) => upload.handOver("7d"));
     const key: string = await takeOver(Buffer.from(ticket), { ttlMs: 1000 }, async (upload) => upload.key);
     await tempDir({ mode: 0o750 }, (work) => use(work, (again) => again.lease?.signal.aborted));
-    await truck.tempFile((report) => report.keep());
+    await truck.tempFile({ suffix: null }, (report) => report.keep());
+    await use(Buffer.from(ticket), (file) => file.keepAs("a", { mode: 0o640 }).then(() => file.endTicket()));
     // @ts-expect-error: a block needs a body
     await tempDir();
 """
 
 
-def program_under(heading):
-    return re.search(rf"(?ms)^#+ {heading}$.*?^```js\n(.*?)^```", (ROOT / PAGE).read_text())[1]
+def program_under(heading, skipped=0):
+    _, below = re.split(rf"(?m)^#+ {heading}$", (ROOT / PAGE).read_text())
+    return re.findall(r"(?ms)^```js\n(.*?)^```", below)[skipped]
 
 
 def new_project(folder):
@@ -94,10 +96,13 @@ def node(project, cluster):
     return output_of
 
 
-def test_the_programs_of_the_page_run(node, cluster):
+def test_the_programs_of_the_page_run(node, cluster, project):
     node(program_under("The Node.js client"))
     with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck:
         until(lambda: [each.outcome for each in truck.cleanups.list(states=[ResourceState.CLEANED])] == ["deleted"])
+    imports = 'import { writeFile } from "node:fs/promises";\nimport { tempFile, use } from "garbagetruck-cluster";\n'
+    node(f'{imports}const picture = "new";\n{program_under("The Node.js client", skipped=1)}')
+    assert (project / "avatars/7.jpg").read_text() == "new"
     node(CONNECT + program_under("Leases"))
     assert node(CONNECT + program_under("Get, explain and list")).endswith(" true\n")
     assert node(CONNECT + program_under("Watch")) == "report already_gone\n"

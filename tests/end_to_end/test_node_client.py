@@ -18,6 +18,7 @@ from garbagetruck.v1 import access_pb2, event_pb2, lease_pb2, resource_pb2, sess
 from tests.programs import program
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FILES, Node, _Scripted, abort, acquired, hang, nodes, refusal, unavailable
+from tests.unit.client.restorable import Cluster
 
 HOST = "web-1-0123456789abcdef"
 PRELUDE = """
@@ -420,3 +421,37 @@ async def test_hold_for_a_time_is_never_silently_endless(script):
         said, _ = await script(body, address=node.address)
     assert said == ["h", "h", "server-fault", "refused"]
     assert asked == [("r", "later", 5000), ("r", "later", 0), ("r", "later", 5000), ("r", "h")]
+
+
+# -- Restores ----------------------------------------------------------------------------------------------------------
+
+
+async def test_i12_a_refused_grace_is_dropped_after_a_restore(script):
+    body = """
+        const truck = await connect(given.address);
+        const session = await truck.session({ ttlMs: 60000, resume: true });
+        const lease = await session.acquire("held", { cleanup: { handler: "file", path: "held" }, graceMs: 7 });
+        await session.acquire("after the restore");
+        say(lease.lost);
+        await truck.close();
+    """
+    cluster = Cluster(ttl_ms=60_000)
+    async with nodes(1) as (node,):
+        cluster.serve(node)
+        grant = node.next_answer("Acquire")
+
+        async def first(request, context):
+            answer = await grant(request, context)
+            cluster.restore()
+            return answer
+
+        async def without_grace(request, context):
+            if request.HasField("grace_ms"):
+                await abort(context, refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT"))
+            return await grant(request, context)
+
+        node.answer("Acquire", first, without_grace)
+        said, errors = await script(body, address=node.address)
+    asked = [(each.HasField("cleanup"), each.grace_ms) for each in node.requests("Acquire") if each.resource == "held"]
+    assert (said, asked) == ([False], [(True, 7), (True, 7), (False, 7), (False, 0)])
+    assert "without its grace" in errors

@@ -7,6 +7,7 @@ import asyncio
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -39,6 +40,7 @@ RIGHTS = {
     "maker": {"role": "client", "namespaces": ["default"], "resources": ["made/"]},
     "taker": {"role": "client", "namespaces": ["default"], "resources": ["taken/"]},
 }
+OWN_MOUNTS = ("unshare", "--mount", "--propagation", "private")
 PRELUDE = """
     import fs from "node:fs";
     import { once } from "node:events";
@@ -46,6 +48,9 @@ PRELUDE = """
     const given = JSON.parse(process.argv[1]);
     const say = (each) => console.log(JSON.stringify(each));
     const failure = (call) => call.then(() => "accepted", (error) => `${error.reason || error.kind} ${error.message}`);
+    const read = (file) => fs.readFileSync(`${file}`, "utf8");
+    const warnings = [];
+    process.on("warning", ({ message }) => warnings.push(message));
     const told = () => once(process.stdin.resume(), "data").then(() => process.stdin.pause());
 """
 
@@ -97,6 +102,9 @@ class Cluster:
     def is_kept(self, thing):
         return bool(self.operator.resources.explain(f"made/{Path(thing).name}").kept)
 
+    def is_kept_by_target(self, path):
+        return bool(self.operator.resources.explain(str(path)).kept)
+
 
 @pytest.fixture(scope="module")
 def store_port():
@@ -131,12 +139,17 @@ class Program:
         assert self.process.returncode == 0, errors.decode()
         return [json.loads(line) for line in said.splitlines()]
 
+    async def killed(self):
+        _, errors = await asyncio.wait_for(self.process.communicate(b""), 60)
+        assert self.process.returncode == -signal.SIGKILL, errors.decode()
+
 
 @pytest.fixture
 def started(node_project, cluster):
     @asynccontextmanager
-    async def start(body, grant="maker", *, variables=None, **given):
-        command = [program("node"), "--input-type=module", "-e", PRELUDE + body, json.dumps(given, default=str)]
+    async def start(body, grant="maker", *, variables=None, under=(), **given):
+        script = ["--input-type=module", "-e", PRELUDE + body, json.dumps(given, default=str)]
+        command = [*under, program("node"), *script]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         environment = cluster.variables(grant) | (variables or {})
         process = await asyncio.create_subprocess_exec(*command, cwd=node_project, env=environment, **pipes)
@@ -165,6 +178,16 @@ async def wire(cluster):
     await way.open("127.0.0.1", 0)
     yield way
     await way.close()
+
+
+@pytest.fixture
+def folder(cluster):
+    """A new folder in the root."""
+    return Path(tempfile.mkdtemp(dir=cluster.files))
+
+
+def reasons(said):
+    return [each.split()[0] for each in said]
 
 
 async def until_gone(*paths):
@@ -392,6 +415,409 @@ async def test_an_older_node_is_named(run):
     assert said[0].startswith("FEATURE_NOT_BUILT tempDir, tempFile, use and takeOver need version 0.4")
 
 
+async def test_small_slips_are_read_or_named(run, cluster):
+    body = """
+        say(await tempFile({ prefix: null, suffix: undefined }, (file) => file.path));
+        say(await failure(tempFile({ mode: 644 }, say)));
+        say(await tempFile({ suffix: null }, async (file) => {
+            for (const ttl of ["1w3d", "2w", 3600, 7200]) await file.handOver(ttl);
+            return file;
+        }));
+        say(warnings);
+    """
+    plain, mode, handed, (warning,) = await run(body)
+    assert re.fullmatch(r"gt0\w{13}", Path(plain).name)
+    assert mode.startswith("INVALID_ARGUMENT mode: ")
+    ttls = {each.ttl for each in cluster.operator.list_leases(resource=f"made/{Path(handed).name}")}
+    assert ttls >= {10 * 86_400, 14 * 86_400}
+    assert warning.startswith("handOver(3600) means 3.6 s")
+
+
+async def test_a_generator_is_no_body(run, cluster):
+    ticket, path = ticket_of_python(cluster)
+    body = """
+        const truck = await connect();
+        const session = await truck.session();
+        const calls = [
+            tempDir, tempFile, (body) => use(given.ticket, body), (body) => takeOver(given.ticket, body),
+            (body) => session.withLease(`made/${given.name}`, { existing: true, keepResource: true }, body),
+        ];
+        for (const body of [function* () {}, async function* () {}, async () => (function* () {})()]) {
+            for (const call of calls) say((await failure(call(body))).split(":")[0]);
+        }
+        await truck.close();
+    """
+    assert await run(body, ticket=ticket, name=path.name) == ["INVALID_ARGUMENT body"] * 15
+    assert (len(cluster.holders(path)), cluster.is_kept(path)) == (1, False)
+
+
+# -- Know, or refuse ---------------------------------------------------------------------------------------------------
+
+
+async def test_i17_use_protects_the_folders_on_its_way(run, cluster, tmp_path):
+    (tmp_path / "outside").write_text("permanent")
+    body = """
+        await tempDir(async (work) => {
+            fs.symlinkSync(given.outside, `${work}/input`);
+            fs.symlinkSync(`${work}/input`, `${given.outside}-link`);
+            const owner = (path) => use(path, (thing) => say([read(thing), thing.lease?.resource]));
+            fs.writeFileSync(`${work}/../beside`, "beside");
+            say(work.lease.resource);
+            for (const each of [`${work}/input`, `${given.outside}-link`, `${work}/../beside`]) await owner(each);
+            await owner(given.outside);
+            say(await failure(use(`${work}/input`, (input) => input.keep())));
+        });
+    """
+    work, *used, refused = await run(body, outside=tmp_path / "outside")
+    assert used == [["permanent", work], ["permanent", work], ["beside", work], ["permanent", None]]
+    assert "is a part of a leased folder" in refused
+    await eventually(lambda: not cluster.holders(work))
+
+
+async def test_i17_keep_without_a_lease_is_recorded(run, cluster, folder, tmp_path):
+    paths = [folder / "untracked", folder / "removed", tmp_path / "outside"]
+    for each in paths:
+        each.touch()
+    body = """
+        const [untracked, removed, outside] = given.paths;
+        for (const path of [untracked, outside]) await use(path, (file) => void file.keep());
+        say(await failure(use(removed, (file) => (fs.rmSync(removed), file.keep()))));
+    """
+    assert reasons(await run(body, paths=paths)) == ["GONE"]
+    assert cluster.is_kept_by_target(paths[0])
+
+
+async def test_a_damaged_ticket_is_named_and_never_shown(run, cluster, tmp_path):
+    ticket, _ = ticket_of_python(cluster)
+    (tmp_path / "gtt_notes").write_text("a file")
+    body = """
+        const { ticket } = given;
+        for (const text of [`"${ticket}"`, ticket.slice(0, 35), `/no/${ticket}`]) say(await failure(use(text, say)));
+        await tempFile((file) => { file.keep({ [ticket]: 1 }); throw 7; }).catch(() => {});
+        process.chdir(given.folder);
+        say(await use("gtt_notes", read));
+        say(warnings);
+    """
+    *refused, notes, (warning,) = await run(body, ticket=ticket, folder=tmp_path)
+    assert [each.split(":")[0] for each in refused[:2]] == ["INVALID_ARGUMENT ticket"] * 2
+    assert all(f"{ticket[:8]}[hidden]" in each for each in (refused[2], warning))
+    assert (notes, ticket[:12] in str([refused, warning])) == ("a file", False)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="it changes its user")
+async def test_i17_what_cannot_be_read_is_not_missing(run, cluster):
+    closed, marked = cluster.folder / "closed", cluster.folder / "marked"
+    for each, mode in ((closed, 0o700), (marked, 0o755)):
+        each.mkdir(mode)
+        (each / "file").touch()
+    (marked / ".garbagetruck-fence-id").touch(0o600)
+    body = """
+        await tempFile(() => {});
+        process.seteuid(1234);
+        for (const each of given.folders) say(await use(`${each}/file`, say).catch((it) => it.code ?? it.message));
+    """
+    denied, unknown = await run(body, folders=[closed, marked])
+    assert denied == "EACCES"
+    assert "says whether that folder is a root, but cannot be read" in unknown
+
+
+async def test_i17_a_link_below_the_root_is_refused(run, folder, tmp_path):
+    """The default folder of a grant comes from the node, and so may lead through a link."""
+    body = """
+        const { cleanerProblem } = (await import("garbagetruck-cluster/places.js")).default;
+        fs.symlinkSync(given.outside, `${given.folder}/link`);
+        say(await cleanerProblem({ place: { root: given.folder, path: "link/new" } }, false));
+    """
+    assert await run(body, folder=folder, outside=tmp_path) == [
+        f"{folder}/link leads through a link, and cleanups follow none"
+    ]
+
+
+@pytest.fixture
+def mounted():
+    """Gives `under` for a program that has these bind mounts, each as source and point, in a namespace of its own."""
+    if subprocess.run([*OWN_MOUNTS, "true"], check=False, capture_output=True).returncode:
+        pytest.skip("mounting is not allowed here")
+
+    def under(*binds):
+        for _, point in binds:
+            point.mkdir(exist_ok=True)
+        commands = [shlex.join(["mount", "--bind", str(source), str(point)]) for source, point in binds]
+        return (*OWN_MOUNTS, "sh", "-c", " && ".join([*commands, 'exec "$@"']), "-")
+
+    return under
+
+
+async def test_i17_bind_mounts_are_followed(run, cluster, folder, mounted, tmp_path):
+    (folder / "untracked").touch()
+    (tmp_path / "other").mkdir()
+    with cluster.client("maker") as truck, truck.temp_dir() as work:
+        (work / "input").touch()
+        under = mounted((work, tmp_path / "my work"), (folder, tmp_path / "data"), (tmp_path / "other", folder / "in"))
+        body = """
+            const { at, folder } = given;
+            say(await use(`${at}/my work/input`, (input) => input.lease.resource));
+            await use(`${at}/data/untracked`, (file) => file.keep());
+            await tempFile(`${at}/data`, (file) => (say(file), file.keepAs(`${at}/data/result`)));
+            say(await failure(tempFile(`${folder}/in`, say)));
+            say(await failure(tempFile((file) => file.keepAs(`${folder}/in/result`))));
+            say(warnings);
+        """
+        owner, made, within, other, warnings = await run(body, under=under, at=tmp_path, folder=folder)
+        assert (owner, Path(made).parent, warnings) == (work.lease.resource, folder, [])
+    assert [cluster.is_kept_by_target(folder / each) for each in ("untracked", "result")] == [True, True]
+    assert "another folder is mounted at" in within
+    assert "is on another mount than" in other
+
+
+async def test_i17_container_that_sees_no_root_is_told(run, cluster, folder, mounted, tmp_path):
+    """The last mount hides the root, as a container does."""
+    (folder / "untracked").touch()
+    (tmp_path / "empty").mkdir()
+    with cluster.client("maker") as truck, truck.temp_dir() as work:
+        under = mounted((work, tmp_path / "work"), (folder, tmp_path / "data"), (tmp_path / "empty", cluster.files))
+        body = """
+            const file = `${given.at}/data/untracked`;
+            say(await failure(use(`${given.at}/work`, say)));
+            say(await failure(use(file, (thing) => thing.keep())));
+            say(await use(file, (thing) => thing.lease));
+            say(warnings);
+        """
+        drawn, unkept, lease, (warning,) = await run(body, under=under, at=tmp_path)
+    assert "is a temporary thing, or lies in one" in drawn
+    assert "cannot be kept" in unkept
+    assert (lease, warning.startswith("`use` protects nothing at ")) == (None, True)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+async def test_i17_running_program_follows_a_copied_root(started, store_port, tmp_path):
+    own = Cluster(tmp_path, store_port)
+    with ExitStack() as stack:
+        stack.enter_context(own.running())
+        root = tmp_path / "worker"
+        root.mkdir()
+
+        def work(at):
+            command = [GARBAGETRUCK, "worker", "host", "--root", at]
+            worker = stack.enter_context(subprocess.Popen(command, env=own.variables("operator")))
+            stack.callback(worker.terminate)
+            until((at / HANDLER_FILE).exists)
+            return worker
+
+        first = work(root)
+        body = "await tempFile(say); await told(); say(await failure(tempFile(() => {})));"
+        async with started(body, variables=own.variables("maker") | {"GARBAGETRUCK_DIR": str(root)}) as running:
+            await until_gone(await running.said())
+            first.terminate()
+            first.wait()
+            work(shutil.copytree(root, tmp_path / "copy", ignore=lambda *_: [HANDLER_FILE]))
+            with own.client("maker") as truck, truck.temp_file(tmp_path / "copy"):
+                running.tell()
+            (refused,) = await running.rest()
+    assert "is only a copy of the root" in refused
+
+
+# -- keepAs and endTicket ----------------------------------------------------------------------------------------------
+
+
+async def test_keep_as_renames_what_the_block_alone_holds(run, cluster, folder):
+    (folder / "old").touch(0o604)
+    body = """
+        process.umask(0o027);
+        process.chdir(given.folder);
+        for (const [name, options] of [["old"], ["new/er"], ["given", { mode: 0o400 }]]) {
+            await tempFile((file) => {
+                fs.writeFileSync(file.path, name);
+                say(fs.statSync(file.path).ino);
+                file.keepAs(name, options);
+            });
+        }
+        await tempDir(async (work) => {
+            fs.writeFileSync(Buffer.from(`${work}/\\xff`, "latin1"), "");
+            const calls = [work.keepAs("tree/"), work.keepAs("tree"), work.keep(), work.handOver("1h")];
+            say(await Promise.all(calls.map(failure)));
+        });
+    """
+    *inodes, calls = await run(body, folder=folder)
+    names = ("old", "new/er", "given")
+    assert [((folder / each).read_text(), (folder / each).stat().st_ino) for each in names] == [
+        *zip(names, inodes, strict=True)
+    ]
+    assert [stat.S_IMODE((folder / each).stat().st_mode) for each in (*names, "tree")] == [0o604, 0o640, 0o400, 0o750]
+    assert all(cluster.is_kept_by_target(folder / each) for each in (*names, "tree"))
+    assert reasons(calls) == ["accepted", "accepted", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
+
+
+async def test_keep_as_copies_what_others_may_need(run, folder):
+    body = """
+        const copied = async (file, name) => {
+            fs.writeFileSync(file.path, name);
+            await file.keepAs(`${given.folder}/${name}`);
+            fs.writeFileSync(file.path, "changed", { flag: "r+" });
+        };
+        await tempFile((file) => (file.handOver("1h"), copied(file, "ticket")));
+        await tempFile((file) => use(file, () => copied(file, "reader")));
+        await tempFile((file) => (file.keep(), copied(file, "kept")));
+        await use(`${given.folder}/kept`, (file) => copied(file, "permanent"));
+    """
+    await run(body, folder=folder)
+    expected = {"ticket": "ticket", "reader": "reader", "kept": "changednt", "permanent": "permanent"}
+    assert {each.name: each.read_text() for each in folder.iterdir()} == expected
+
+
+async def test_keep_as_refuses_and_changes_nothing(run, folder):
+    (folder / "taken").mkdir()
+    body = """
+        const at = (name) => `${given.folder}/${name}`;
+        const tried = (call, path, options) => call((thing) => thing.keepAs(path, options)).then(
+            () => say("accepted"), (error) => say(error.code ?? error.reason));
+        await tempFile((other) => tried(tempFile, other));
+        await tempDir((other) => tried(tempFile, `${other}/part`));
+        for (const call of [tempDir, tempFile]) await tried(call, at("taken"));
+        for (const path of ["s3://media/tmp/a", "/dev/shm/a", at("new/"), undefined]) await tried(tempFile, path);
+        for (const options of [{ mode: 644 }, () => {}]) await tried(tempFile, at("new"), options);
+        await tried((body) => tempFile("s3://media/tmp/", body), at("new"));
+        await tried((body) => tempDir((work) => (work.handOver("1h"), body(work))), at("new"));
+        await tried((body) => tempFile(async (file) => (await file.lease.release(), body(file))), at("new"));
+    """
+    said = await run(body, folder=folder)
+    assert said == ["TARGET_IN_USE", "TARGET_OVERLAPS", "EEXIST", "EISDIR", *["INVALID_ARGUMENT"] * 9]
+    assert [each.name for each in folder.rglob("*")] == ["taken"]
+
+
+async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
+    ticket, path = ticket_of_python(cluster, grace=0)
+    body = """
+        const { ticket, folder } = given;
+        const stop = new AbortController();
+        say(await failure(tempFile((file) => file.endTicket())));
+        await use(ticket, () => "retry later");
+        say(await failure(use(ticket, (file) => { file.keepAs("/dev/shm/a"); file.endTicket(); })));
+        say(await failure(use(ticket, (file) => Promise.all([file.handOver("31d"), file.endTicket()]))));
+        await new Promise((resolve) => use(ticket, { signal: stop.signal }, (file) => {
+            stop.abort();
+            return failure(file.endTicket()).then(say).then(resolve);
+        }).catch(() => {}));
+        const truck = await connect();
+        await truck.use(ticket, (file) => { file.keepAs(`${folder}/result`); file.endTicket(); });
+        await truck[Symbol.asyncDispose]();
+        say(warnings.filter((each) => each.includes("was used before")));
+    """
+    *refused, used_before = await run(body, ticket=ticket, folder=folder)
+    assert (reasons(refused), used_before) == (["INVALID_ARGUMENT"] * 4, [])
+    assert (folder / "result").read_text() == "from Python"
+    await until_gone(path)
+
+
+async def test_aborted_hand_over_leaves_no_ticket(run):
+    body = """
+        const stop = new AbortController();
+        await tempFile({ signal: stop.signal, graceMs: 0 }, (file) => {
+            const ticket = file.handOver("7d");
+            stop.abort(file.path);
+            return ticket;
+        }).catch(say);
+    """
+    await until_gone(*await run(body))
+
+
+async def test_hand_over_without_an_answer_leaves_no_ticket(started, cluster, wire):
+    body = """await tempFile({ graceMs: 0 }, async (file) => {
+        say(file);
+        await told();
+        say(await failure(file.handOver("7d", { timeoutMs: 500 })));
+        await told();
+    })"""
+    async with started(body, variables={"GARBAGETRUCK_ENDPOINTS": wire.address}) as running:
+        path = await running.said()
+        wire.block(Direction.BACK)
+        running.tell()
+        assert (await running.said()).startswith("OUTCOME_UNKNOWN ")
+        await eventually(lambda: len(cluster.holders(path)) == 2)
+        wire.cut()
+        wire.unblock()
+        await eventually(lambda: len(cluster.holders(path)) == 1)
+        running.tell()
+        await running.rest()
+    await until_gone(path)
+
+
+KILLED = """
+    const { Thread } = (await import("garbagetruck-cluster/bridge.js")).default;
+    const handle = await fs.promises.open("/dev/null");
+    const steps = [];
+    let isCounting = false;
+    const step = (name) => isCounting && steps.push(name) === given.kill && process.kill(process.pid, "SIGKILL");
+    const watch = (owner, ...names) => names.forEach((name) => {
+        const original = owner[name];
+        owner[name] = async function (...parameters) {
+            step(`before ${name}`);
+            const result = await original.apply(this, parameters);
+            step(`after ${name}`);
+            return result;
+        };
+    });
+    watch(Thread.prototype, "run");
+    watch(fs.promises, "writeFile", "mkdir", "chown", "rename");
+    watch(Object.getPrototypeOf(handle), "chmod", "sync");
+    const { write } = fs;
+    fs.write = (...parameters) => (step("before write"), write(...parameters));
+    const keep = async (thing) => {
+        isCounting = true;
+        await thing.keepAs(`${given.at}/result`);
+        if (given.ticket) await thing.endTicket();
+    };
+    const terms = { ttlMs: 1000, graceMs: 0 };
+    const fill = (name) => fs.writeFileSync(name, given.content);
+    if (given.ticket) await use(given.ticket, terms, keep).catch((error) => error.reason === "GONE" || process.exit(1));
+    else if (given.isFolder) await tempDir(given.at, terms, (work) => (fill(`${work}/part`), keep(work)));
+    else await tempFile(given.at, terms, (file) => (fill(file.path), keep(file)));
+    await handle.close();
+    say(steps);
+"""
+NEW = "new " * 20_000
+"""It is copied in two pieces."""
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("thing", "only"),
+    [
+        ("ticket", ("before write", "after rename")),
+        *(pytest.param(each, (), marks=pytest.mark.long) for each in ("ticket", "file", "folder")),
+    ],
+)
+async def test_i14_killed_keep_as_leaves_the_old_or_the_new(started, run, cluster, folder, thing, only):
+    """A message is delivered to a program that is killed, and then twice more."""
+    is_folder, turns = thing == "folder", asyncio.Semaphore(3)
+
+    async def attempt(kill):
+        (at := folder / str(kill)).mkdir()
+        result, given = at / ("result/part" if is_folder else "result"), {"at": at, "isFolder": is_folder}
+        if not is_folder:
+            result.write_text("old")
+        if thing == "ticket":
+            with cluster.client("maker") as truck, truck.temp_file(at, grace=0) as made:
+                made.path.write_text(NEW)
+                given["ticket"] = made.hand_over("1h")
+        async with turns, started(KILLED, kill=kill, content=NEW, **given) as running:
+            steps = await (running.killed() if kill else running.rest())
+            found = result.read_text() if (at / "result").exists() else None
+            assert found in (None if is_folder else "old", NEW)
+            for _ in range(2 if kill and thing == "ticket" else 0):
+                await run(KILLED, **given)
+                assert result.read_text() == NEW
+        await eventually(lambda: {each.name for each in at.iterdir()} <= {"result"})
+        assert found != NEW or (result.read_text(), cluster.is_kept_by_target(at / "result")) == (NEW, True)
+        return found if kill else steps[0]
+
+    steps = await attempt(0)
+    last = {name: number for number, name in enumerate(steps, 1)}
+    kills = [last[each] for each in only] or range(1, len(steps) + 1)
+    assert len(set(await asyncio.gather(*map(attempt, kills)))) == 2, "some kills come before the rename, some after"
+
+
 # -- Aborted blocks ----------------------------------------------------------------------------------------------------
 
 
@@ -567,3 +993,36 @@ async def test_i9_ticket_registers_a_lease_that_a_restore_lost(started, store_po
             stack.enter_context(own.running())
             await running.rest()
         assert own.is_kept(path)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+async def test_i14_keeps_that_a_restore_lost_are_repeated(started, store_port, tmp_path):
+    own = Cluster(tmp_path, store_port)
+    body = """
+        await takeOver(given.ticket, (file) => file.keep());
+        await use(given.untracked, (file) => file.keep());
+        await tempFile((file) => file.keepAs(`${given.untracked}-result`));
+        await tempFile({ graceMs: 0 }, async (file) => {
+            const { id } = file.lease;
+            say("kept");
+            while (file.lease.id === id) await new Promise((resolve) => setTimeout(resolve, 20));
+            say(file);
+            await told();
+        });
+    """
+    with ExitStack() as stack:
+        stack.enter_context(own.running())
+        ticket, path = ticket_of_python(own)
+        (untracked := own.files / "untracked").touch()
+        own.command("snapshot", "save", tmp_path / "copy")
+        async with started(body, variables=own.variables("maker"), ticket=ticket, untracked=untracked) as running:
+            await running.said()
+            stack.close()
+            shutil.rmtree(own.data / "n1")
+            own.command("snapshot", "restore", "--config", own.data / "n1.toml", "--yes", "--from", tmp_path / "copy")
+            stack.enter_context(own.running())
+            assert len(own.holders(await running.said())) == 1
+            running.tell()
+            await running.rest()
+        assert (own.is_kept(path), *map(own.is_kept_by_target, (untracked, f"{untracked}-result"))) == (True,) * 3

@@ -1,6 +1,6 @@
 // The processing service: makes a picture's thumbnail, and passes both to the index. It deletes nothing.
 
-const { takeOver, tempFile } = require("garbagetruck-cluster");
+const { tempFile, use } = require("garbagetruck-cluster");
 const { getObject, messages, putObject, send, step } = require("./outside.js");
 
 async function shrink(picture, original) {
@@ -21,9 +21,11 @@ async function shrink(picture, original) {
 async function main() {
   for (const message of messages("uploaded")) {
     try {
-      await takeOver(message.original, async (original) => {
-        step("take_over");
+      await use(message.original, async (original) => {
+        step("use");
         await shrink(message.picture, original);
+        await original.endTicket();
+        step("end_ticket");
       });
       step("block");
     } catch (error) {

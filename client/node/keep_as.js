@@ -1,0 +1,159 @@
+// The steps of `keepAs`. A program that is killed between any two leaves the old or the new content at the name.
+// It agrees with client/temporary/keep_as.py and results.py.
+//
+// 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
+// 2. A thing that only this block claims is renamed. Any other file is copied into a `tempFile`, which is renamed.
+//
+// Whatever has not got its name yet has a lease, so nothing else is left. A result never is a hard link, because a
+// program that writes to the temporary name would then change the kept file.
+"use strict";
+
+const { createReadStream, createWriteStream } = require("node:fs");
+const fs = require("node:fs/promises");
+const path = require("node:path");
+const { pipeline } = require("node:stream/promises");
+const { invalid } = require("./error");
+const { isOnSameMount } = require("./mounts");
+const places = require("./places");
+
+const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
+const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
+const NOT_ALLOWED = ["EACCES", "EPERM"];
+const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
+const NO_BUCKET = "works only between paths, because a bucket cannot rename; copy it to its key with your own client";
+
+const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${file} ${text}`), { code, path: file });
+const taken = (file) => systemError("EEXIST", "exists, and a folder needs a free name; choose another", file);
+
+function otherMount(source, destination) {
+  const problem = `${destination} is on another mount than ${source}, so it cannot be replaced in one step`;
+  return invalid("path", `${problem}; make the temporary thing in a root on that mount, with \`dir\``);
+}
+
+function sharedFolder(source) {
+  const problem = `${source} is a folder that is permanent, or has a ticket or another holder, so it cannot be renamed`;
+  return invalid("keepAs", `${problem}; keep() it where it is, or copy it into a tempDir and keepAs that`);
+}
+
+/** Give the thing of a `Block` the name `given`. It sets the block's `renamedTo`, unless it makes a copy. */
+async function keepAs(block, given, { mode, timeoutMs }) {
+  const typed = places.asTyped(given, "path");
+  if (isInBucket(block.place) || typed.startsWith(places.BUCKET_SCHEME)) {
+    throw invalid("keepAs", `${NO_BUCKET}, or keep() it where it is`);
+  }
+  const { place, named } = await places.placeOfName(typed);
+  const [source, destination] = [block.place, place].map(locationOf);
+  if (block.renamedTo === destination) return;
+  block.requireThing("keepAs");
+  const isFolder = (await fs.stat(source)).isDirectory();
+  if (!isFolder && /[/\\]$/.test(typed)) throw invalid("path", `${typed} names a folder; name the file, too`);
+  await checkDestination(source, destination, isFolder);
+  const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
+  if (isFolder && !isAlone) throw sharedFolder(source);
+  const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
+  const problem = await places.sightProblem(kept, place);
+  if (problem) throw invalid("path", problem);
+  const copiedAfter = isFolder ? [] : NOT_ALLOWED; // this user cannot set the mode of another's file
+  const isReady = isAlone && (await prepare(source, destination, mode).catch(ignoring(...copiedAfter)));
+  // The disk may take long, so the cluster is asked again right before the rename.
+  if (isReady && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
+  else if (isFolder) throw sharedFolder(source);
+  else await copy(block, place, mode);
+}
+
+async function checkDestination(source, destination, isFolder) {
+  if (!(await canRename(source, destination))) throw otherMount(source, destination);
+  const found = await fs.lstat(destination).catch(ignoring("ENOENT"));
+  if (found && isFolder) throw taken(destination);
+  if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
+}
+
+async function canRename(...files) {
+  const [one, other] = await Promise.all(files.map((each) => nearest(path.dirname(each))));
+  const [from, to] = await Promise.all(files.map(places.realName));
+  return one.dev === other.dev && isOnSameMount(from, to);
+}
+
+/** Into the first folder on the destination's mount in which this program may make a `tempFile`. */
+async function copy(block, place, mode) {
+  const { leasing, place: own } = block;
+  const [source, destination] = [own, place].map(locationOf);
+  const inRoots = [place.root && path.dirname(destination), own.root && path.dirname(source), own.root];
+  const problems = [];
+  for (const dir of new Set([...inRoots.filter(Boolean), process.env.GARBAGETRUCK_DIR])) {
+    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [] };
+    try {
+      const made = await leasing.make(inner, dir, { prefix: ".", isFolder: false }).catch((error) => {
+        if (!REFUSES_COPY.test(error.reason ?? error.code)) throw error;
+        problems.push(error.message);
+      });
+      const file = made && !isInBucket(made) && locationOf(made);
+      if (!file || !(await canRename(file, destination))) continue;
+      await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
+      await prepare(file, destination, mode);
+      return await rename(block, file, place);
+    } finally {
+      await leasing.end(inner).catch(() => {}); // a file that got its name does not depend on that lease any more
+    }
+  }
+  const problem = `${source} has to be copied, and no tempFile can be made on the mount of ${destination}`;
+  throw invalid("keepAs", [problem, ...problems.slice(0, 1)].join(": "));
+}
+
+/** Give the result the mode and group that it has to have at the destination, and write it to the disk. */
+async function prepare(result, destination, mode) {
+  const [own, parent] = [await fs.stat(result), await nearest(path.dirname(destination))];
+  const replaced = await fs.stat(destination).catch(ignoring("ENOENT"));
+  const { gid } = replaced ?? (parent.mode & SET_GROUP ? parent : own);
+  if (gid !== own.gid) await fs.chown(result, -1, gid).catch(ignoring(...NOT_ALLOWED));
+  mode ??= replaced ? replaced.mode & PERMISSIONS : (own.isDirectory() ? 0o777 : 0o666) & ~(await umask());
+  if (own.isDirectory()) await syncWithin(result);
+  await sync(result, mode | (own.isDirectory() ? own.mode & SET_GROUP : 0));
+  return true;
+}
+
+/** Linux tells it. Elsewhere Node.js has to set it for a moment. */
+async function umask() {
+  const told = /Umask:\s*(\d+)/.exec(await fs.readFile("/proc/self/status", "utf8").catch(() => ""));
+  return told ? parseInt(told[1], 8) : process.umask();
+}
+
+/** What cannot be opened cannot be synced. */
+async function syncWithin(folder) {
+  for (const each of await fs.readdir(folder, { withFileTypes: true, encoding: "buffer" })) {
+    const file = Buffer.concat([folder, path.sep, each.name].map((part) => Buffer.from(part))); // it may be no UTF-8
+    if (each.isDirectory()) await syncWithin(file).catch(ignoring(...NOT_ALLOWED));
+    if (each.isDirectory() || each.isFile()) await sync(file).catch(ignoring(...NOT_ALLOWED));
+  }
+}
+
+/** The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write. */
+async function sync(name, mode) {
+  const isWindows = process.platform === "win32";
+  if (isWindows && (await fs.stat(name)).isDirectory()) return;
+  const file = await fs.open(name, isWindows ? "r+" : "r");
+  try {
+    if (mode !== undefined) await file.chmod(mode);
+    await file.sync();
+  } finally {
+    await file.close();
+  }
+}
+
+/** Rename the result, make missing parents, and write the folders to the disk. */
+async function rename(block, result, place, renamedTo) {
+  const destination = locationOf(place);
+  const present = (await nearest(path.dirname(destination))).file;
+  // A rename would replace an empty folder.
+  if ((await fs.stat(result)).isDirectory() && (await places.isThere(destination))) throw taken(destination);
+  const move = () => (block.requireLease("keepAs"), fs.rename(result, destination));
+  await places.withParents(destination, move, Boolean(place.root)).catch((error) => {
+    if (error.code === "EXDEV") throw otherMount(result, destination);
+    throw error.code === "ENOTEMPTY" ? taken(destination) : error;
+  });
+  block.renamedTo = renamedTo;
+  const folders = places.upwards(path.dirname(destination)).filter((each) => each.length >= present.length);
+  for (const each of folders) await sync(each).catch(ignoring(...NOT_ALLOWED)); // it may allow writing, but not reading
+}
+
+module.exports = { keepAs };

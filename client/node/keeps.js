@@ -1,0 +1,44 @@
+// Remembers the latest keeps of temporary things on the client's thread, and repeats by target those that a restore
+// has lost. Their leases may be lost, too, while the backup has what made them temporary.
+"use strict";
+
+const { call, chunks, later, temporaryHolder, warn } = require("./calls");
+const { isLasting, isTooOld } = require("./error");
+const { RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
+
+const REPEATS_AT_ONCE_MAX = 16;
+
+const keeps = [];
+
+/** `kept` is the `KeepRequest` that repeats it, with both `place` and `ticket` if the thing has one. */
+function noteKeep(kept) {
+  if (keeps.unshift(kept) > RELEASES_REMEMBERED_MAX) keeps.pop();
+}
+
+/** Go back from the latest, until the backup had a whole batch. Returns after one pass; what failed is repeated. */
+async function repeatKeeps(left = [...keeps], failures = 0) {
+  const failed = [];
+  for (const some of chunks(left, REPEATS_AT_ONCE_MAX)) {
+    const lacked = await Promise.all(some.map((each) => repeat(each).catch(() => failed.push(each))));
+    if (!lacked.some(Boolean)) break;
+  }
+  if (failed.length) later(failures, (count) => repeatKeeps(failed, count));
+}
+
+/** Whether the backup may have lacked it. If the ticket is lost, too, the thing is named by its place. */
+async function repeat(kept, { place, ticket, ...earlier } = kept) {
+  try {
+    const request = { ...earlier, ...(ticket ? { ticket } : { place }), holder: await temporaryHolder() };
+    const { message } = await call("TemporaryService.Keep", request);
+    if (message.token) Object.assign(kept, { earlierToken: message.token, earlierLeaseId: "" });
+    return Boolean(message.place);
+  } catch (error) {
+    if (isTooOld(error)) return false;
+    if (!isLasting(error)) throw error;
+    if (ticket) return repeat(kept, { place, ...earlier });
+    warn(`a restore may have lost a keep, which cannot be repeated: ${error.message}`);
+    return true;
+  }
+}
+
+module.exports = { noteKeep, repeatKeeps };
