@@ -132,7 +132,7 @@ def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         return shapes.lease(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = call(as_sign_of_life(invocation), work)
-    print_one(invocation.output, fields, (*COLUMNS, *[Column("KEPT")] * fields["kept"], KIND), "id")
+    print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
 
 
 async def _acquire(

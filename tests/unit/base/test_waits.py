@@ -1,3 +1,5 @@
+"""The reasons to wait are part of the API."""
+
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.model import AnswerKind
 
