@@ -55,7 +55,9 @@ class Caller:
             answer = await self(name, **fields)
         except grpc.aio.AioRpcError as error:
             return Told(error).reason
-        denied = name.startswith("Keep") and any(each.status.code == DENIED for each in answer.errors)
+        denied = (
+            name.startswith("Keep") and name != "Keep" and any(each.status.code == DENIED for each in answer.errors)
+        )
         return "PERMISSION_DENIED" if denied else "OK"
 
     async def acquire(self, resource, **more):
