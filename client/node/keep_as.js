@@ -45,7 +45,9 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   const [source, destination] = [block.place, place].map(locationOf);
   if (block.renamedTo === destination) return;
   block.requireThing("keepAs");
-  const isFolder = (await fs.stat(source)).isDirectory();
+  const found = await fs.stat(source);
+  const isFolder = found.isDirectory();
+  if (!isFolder && !found.isFile()) throw invalid("keepAs", `${source} is no file or folder; keep() it where it is`);
   if (!isFolder && /[/\\]$/.test(typed)) throw invalid("path", `${typed} names a folder; name the file, too`);
   await checkDestination(source, destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
@@ -63,8 +65,8 @@ async function keepAs(block, given, { mode, timeoutMs }) {
 
 async function checkDestination(source, destination, isFolder) {
   if (!(await canRename(source, destination))) throw otherMount(source, destination);
-  const found = await fs.lstat(destination).catch(ignoring("ENOENT"));
-  if (found && isFolder) throw taken(destination);
+  if (isFolder && (await places.isThere(destination))) throw taken(destination);
+  const found = await fs.stat(destination).catch(ignoring("ENOENT"));
   if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
 }
 

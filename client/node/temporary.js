@@ -51,7 +51,8 @@ class Watched extends Promise {
 
   /** Resolves to the failure, if there is one. That does not count as a look. */
   get failure() {
-    return super.then(() => undefined, (error) => error).finally(() => (this.isOver = true));
+    const end = (error) => ((this.isOver = true), error);
+    return super.then(() => end(), end);
   }
 }
 

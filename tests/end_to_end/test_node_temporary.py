@@ -381,7 +381,7 @@ async def test_folder_goes_from_a_workers_root(run, cluster, tmp_path):
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="it changes its user")
 async def test_another_user_than_the_cleaner_is_refused(run, cluster, tmp_path):
-    """The owner of a worker's mark is its cleaner."""
+    """The owner of a worker's mark is its cleaner. The owner of new files is observed."""
     root = cluster.folder / "scratch"
     (root / "shared").mkdir(parents=True)
     (root / "closed").mkdir(0o750)
@@ -393,6 +393,9 @@ async def test_another_user_than_the_cleaner_is_refused(run, cluster, tmp_path):
     body = """
         for (const call of [tempDir, tempFile]) say(await failure(call(`${given.root}/closed`, () => {})));
         await tempFile(`${given.root}/shared/new`, say);
+        process.seteuid(1234);
+        process.geteuid = () => 4321; // as if the storage assigned the owner
+        await tempDir(`${given.root}/shared`, () => {});
     """
     folder, file, shared = await run(body, root=root)
     assert "could not delete the private folders of user 0" in folder
@@ -668,6 +671,8 @@ async def test_keep_as_copies_what_others_may_need(run, folder):
 
 async def test_keep_as_refuses_and_changes_nothing(run, folder):
     (folder / "taken").mkdir()
+    (folder / "link").symlink_to("taken")
+    os.mkfifo(folder / "pipe")
     body = """
         const at = (name) => `${given.folder}/${name}`;
         const tried = (call, path, options) => call((thing) => thing.keepAs(path, options)).then(
@@ -675,6 +680,8 @@ async def test_keep_as_refuses_and_changes_nothing(run, folder):
         await tempFile((other) => tried(tempFile, other));
         await tempDir((other) => tried(tempFile, `${other}/part`));
         for (const call of [tempDir, tempFile]) await tried(call, at("taken"));
+        await tried(tempFile, at("link"));
+        await tried((body) => use(at("pipe"), body), at("new"));
         for (const path of ["s3://media/tmp/a", "/dev/shm/a", at("new/"), undefined]) await tried(tempFile, path);
         for (const options of [{ mode: 644 }, () => {}]) await tried(tempFile, at("new"), options);
         await tried((body) => tempFile("s3://media/tmp/", body), at("new"));
@@ -682,8 +689,8 @@ async def test_keep_as_refuses_and_changes_nothing(run, folder):
         await tried((body) => tempFile(async (file) => (await file.lease.release(), body(file))), at("new"));
     """
     said = await run(body, folder=folder)
-    assert said == ["TARGET_IN_USE", "TARGET_OVERLAPS", "EEXIST", "EISDIR", *["INVALID_ARGUMENT"] * 9]
-    assert [each.name for each in folder.rglob("*")] == ["taken"]
+    assert said == ["TARGET_IN_USE", "TARGET_OVERLAPS", "EEXIST", "EISDIR", "EISDIR", *["INVALID_ARGUMENT"] * 10]
+    assert {each.name for each in folder.rglob("*")} == {"taken", "link", "pipe"}
 
 
 async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
@@ -700,7 +707,9 @@ async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
             return failure(file.endTicket()).then(say).then(resolve);
         }).catch(() => {}));
         const truck = await connect();
-        await truck.use(ticket, (file) => { file.keepAs(`${folder}/result`); file.endTicket(); });
+        await truck.use(ticket, async (file) => {
+            await file.keepAs("/dev/shm/a").catch(() => { file.keepAs(`${folder}/result`); file.endTicket(); });
+        });
         await truck[Symbol.asyncDispose]();
         say(warnings.filter((each) => each.includes("was used before")));
     """
