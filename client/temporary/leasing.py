@@ -20,6 +20,8 @@ from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import (
     FeatureNotBuilt,
     GarbageTruckError,
+    Gone,
+    LeaseLost,
     MemoryLow,
     Refused,
     SessionEnded,
@@ -172,7 +174,10 @@ class Leasing:
 
     async def is_alone(self, place: Place, lease: Lease, timeout: float | None) -> bool:
         """Whether nothing but this lease has a claim on the thing."""
-        return (await self._patiently(lambda: self.find_owner(place, "", lease.id, timeout), timeout)).is_alone
+        try:
+            return (await self._patiently(lambda: self.find_owner(place, "", lease.id, timeout), timeout)).is_alone
+        except Gone as error:  # a program takes that for the answer to its ticket
+            raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
 
     async def keep(self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False) -> Place:
         """Keep a thing without a lease. Returns its place as the nodes spell it."""

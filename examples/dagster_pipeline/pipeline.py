@@ -43,8 +43,8 @@ def publish(archive: str, rows: int) -> str:
 @dg.op(ins={"after": dg.In(dg.Nothing)})
 def end_ticket(ticket: str) -> None:
     """Runs once Dagster has recorded the reader's success. Until then the reader may need its input again."""
-    with suppress(garbagetruck.Gone), garbagetruck.take_over(ticket):  # gone: an earlier attempt ended the ticket
-        pass
+    with suppress(garbagetruck.Gone), garbagetruck.use(ticket) as file:  # gone: an earlier attempt ended the ticket
+        file.end_ticket()
 
 
 @dg.job(op_retry_policy=dg.RetryPolicy(max_retries=2))

@@ -33,9 +33,10 @@ def test_only_an_accepted_upload_stays(cluster):
             raise failures.pop()
 
     page = uploads_page(
+        PICTURES=cluster.root / "pictures",
         shrink=shrink,
         is_acceptable=lambda path: path.read_bytes() != b"bad",
-        record=lambda upload_id, outcome, path=None: results.setdefault(upload_id, outcome),
+        record=lambda upload_id, outcome: results.setdefault(upload_id, outcome),
     )
     for name in ("good", "bad", "late"):
         page["accept"](name, name.encode(), messages)
@@ -51,7 +52,8 @@ def test_only_an_accepted_upload_stays(cluster):
         page["process"](*message)
     cluster.advance("1h")
     assert results == {"good": "accepted", "bad": "rejected", "late": "expired"}
-    assert sorted(each.read_bytes() for each in cluster.root.glob("[!.]*")) == [b"goo", b"good"]
+    files = (each for each in cluster.root.rglob("*") if each.is_file() and "garbagetruck" not in each.name)
+    assert {each.name: each.read_bytes() for each in files} == {"good.jpg": b"good", "good.small.jpg": b"goo"}
 
 
 def test_ticket_names_the_object_that_was_written(cluster):
