@@ -19,6 +19,7 @@ from garbagetruck.base.roots import ANY_BUCKET, BUCKET_SCHEME, DRAWN_NAME, Tempo
 from garbagetruck.cluster.api import access, errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
+from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.errors import FeatureNotEnabled, Overloaded
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import (
@@ -185,6 +186,7 @@ def has_local_roots(call: Call) -> bool:
 
 def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> None:
     """Refuse unless the cleanup points into the root that the caller sees. Call `learn_root` first."""
+    check_texts("root", seen)
     if cleanup.host:
         machines = call.node.worker_machines.get(seen.id, (0.0, set()))[1]
         # Only one kernel's numbers can be compared: a sandbox has a boot id and inodes of its own.
@@ -238,6 +240,11 @@ async def _ask_for_workers(call: Call, host: str, machine: str) -> None:
 
 
 # -- Names and choices -------------------------------------------------------------------------------------------------
+
+
+def check_texts(name: str, message: temporary_pb2.Place | lease_pb2.SeenRoot) -> None:
+    for field, text in message.ListFields():
+        check_text(f"{name}.{field.name}", text, OTHER_BYTES_MAX)
 
 
 def is_in_bucket(place: temporary_pb2.Place) -> bool:

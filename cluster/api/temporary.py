@@ -23,7 +23,7 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, Resource, Tombstone
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, TOKEN_LIMIT, CleanupSpec, LeaseState, Resource, Tombstone
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Reason, Refused, TargetKept
 from garbagetruck.cluster.machine.standings import Ownership
@@ -46,7 +46,7 @@ Naming = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_
 
 
 async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> temporary_pb2.FindFolderResponse:
-    _check_place(request.place)
+    places.check_texts("place", request.place)
     await call.require_namespace()
     machine, for_folders = (await call.read()).machine, request.for_folders
     if request.HasField("place"):
@@ -67,11 +67,6 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         cleaner_gids=folder.root.cleaner_gids,
         choices=places.choices(call, for_folders=for_folders),
     )
-
-
-def _check_place(place: temporary_pb2.Place) -> None:
-    for field, text in place.ListFields():
-        check_text(f"place.{field.name}", text, OTHER_BYTES_MAX)
 
 
 def _default(call: Call, *, for_folders: bool) -> Match:
@@ -238,7 +233,7 @@ async def _find(call: Call, request: Naming) -> _Thing:
 
 
 async def _begin(call: Call, request: Naming) -> None:
-    _check_place(request.place)
+    places.check_texts("place", request.place)
     if request.HasField("place") == bool(request.ticket):
         raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
     await call.require_namespace()
@@ -312,6 +307,7 @@ def _gone(place: temporary_pb2.Place, what: str) -> CallError:
 
 async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.KeepResponse:
     machine = call.node.machine
+    errors.require_range("earlier_token", request.earlier_token, TOKEN_LIMIT)
     if request.earlier_token:
         await call.read()
         if not machine.backup_lacked(request.earlier_token, request.earlier_lease_id):

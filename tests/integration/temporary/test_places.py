@@ -103,11 +103,11 @@ def test_default_folder_that_is_a_link_is_refused(node, tmp_path):
 
 @pytest.mark.usefixtures("_may_mount")
 def test_i17_mounted_temp_dir_is_leased_or_refused(node, tmp_path):
-    source = f"say(outcome(use('{tmp_path}/work/a')), outcome(use('{tmp_path}/work')))"
+    source = f"say(outcome(use('{tmp_path}/job/a')), outcome(use('{tmp_path}/job')))"
     with temp_dir() as work:
         (work / "a").touch()
-        assert run(source, bind(work, tmp_path / "work"))[0] == [str(work)] * 2
-        for said in run(source, bind(work, tmp_path / "work", hiding=node.files))[0]:
+        assert run(source, bind(work, tmp_path / "job"))[0] == [str(work)] * 2
+        for said in run(source, bind(work, tmp_path / "job", hiding=node.files))[0]:
             assert said.startswith("InvalidArgument")
             assert work.path.name in said
 

@@ -36,7 +36,7 @@ def test_only_an_accepted_upload_stays(cluster):
         PICTURES=cluster.root / "pictures",
         shrink=shrink,
         is_acceptable=lambda path: path.read_bytes() != b"bad",
-        record=lambda upload_id, outcome: results.setdefault(upload_id, outcome),
+        record=results.setdefault,
     )
     for name in ("good", "bad", "late"):
         page["accept"](name, name.encode(), messages)
