@@ -166,7 +166,7 @@ def targets_may_overlap(patch: Patch) -> None:
 )
 def acquire_granted_during_cleanup(patch: Patch) -> None:
     """An acquire is granted on a resource whose cleanup is running, or may still take effect."""
-    patch.setattr(resources, "_being_cleaned", lambda state, resource: None)
+    patch.setattr(resources, "being_cleaned", lambda state, resource: None)
 
 
 @mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("slow"))

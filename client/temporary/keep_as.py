@@ -36,7 +36,9 @@ class KeepAs:
 
     async def run(self) -> None:
         source, destination = places.path_of(self.source), places.path_of(self.destination)
-        is_folder = stat.S_ISDIR(source.stat().st_mode)
+        is_folder = stat.S_ISDIR(kind := source.stat().st_mode)
+        if not (is_folder or stat.S_ISREG(kind)):
+            raise invalid("keep_as", f"{source} is neither a file nor a folder; write its content into a temp_file")
         results.check_destination(source, destination, is_folder=is_folder)
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:

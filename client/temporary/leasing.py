@@ -19,6 +19,7 @@ from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import (
     FeatureNotBuilt,
+    FeatureNotEnabled,
     GarbageTruckError,
     Gone,
     LeaseLost,
@@ -61,6 +62,7 @@ CLOSE_S_MAX = 1.0
 SECRET_BYTES = 16
 UNWANTED_TICKET_MS = 60_000
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
+KEEP_LEVEL = 10
 KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every node; upgrade the cluster"
 REPEATS_AT_ONCE_MAX = 16
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
@@ -175,9 +177,12 @@ class Leasing:
     async def is_alone(self, place: Place, lease: Lease, timeout: float | None) -> bool:
         """Whether nothing but this lease has a claim on the thing."""
         try:
-            return (await self._patiently(lambda: self.find_owner(place, "", lease.id, timeout), timeout)).is_alone
+            found = await self._patiently(lambda: self.find_owner(place, "", lease.id, timeout), timeout)
         except Gone as error:  # a program takes that for the answer to its ticket
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
+        if found.header.feature_level < KEEP_LEVEL:
+            raise FeatureNotEnabled(KEEP_TOO_OLD, reason="FEATURE_NOT_ENABLED")
+        return found.is_alone
 
     async def keep(self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False) -> Place:
         """Keep a thing without a lease. Returns its place as the nodes spell it."""

@@ -26,10 +26,10 @@ def check_destination(source: Path, destination: Path, *, is_folder: bool) -> No
     if not is_on_same_mount(source, destination):
         raise other_mount(source, destination)
     with suppress(FileNotFoundError):
-        is_taken_by_folder = stat.S_ISDIR(destination.lstat().st_mode)
+        destination.lstat()
         if is_folder:
             raise _taken(destination)
-        if is_taken_by_folder:
+        if destination.is_dir():
             raise IsADirectoryError(errno.EISDIR, "it is a folder; give the name of the file, too", str(destination))
 
 

@@ -141,8 +141,14 @@ def test_other_refusals_change_nothing(node, admin, folder):
         for path, cause in {"s3://b/k": "bucket", "/dev/shm/x": "another mount", f"{folder}/x/": "a folder"}.items():
             with pytest.raises(InvalidArgument, match=cause):
                 file.keep_as(path)
-        with pytest.raises(IsADirectoryError):
-            file.keep_as(folder)
+        (link := folder.with_suffix(".link")).symlink_to(folder)
+        for path in (folder, link):
+            with pytest.raises(IsADirectoryError):
+                file.keep_as(path)
+        file.path.unlink()
+        os.mkfifo(file)
+        with pytest.raises(InvalidArgument, match="neither a file nor a folder"):
+            file.keep_as(folder / "x")
     with node.client("sender") as sender, sender.temp_file() as file, pytest.raises(garbagetruck.PermissionDenied):
         file.keep_as(folder / "x")
     assert (contents(folder), standing(admin, folder)) == ([], "untracked")

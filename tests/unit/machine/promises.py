@@ -14,6 +14,7 @@ from garbagetruck.cluster.machine.operations import (
     CloseSession,
     ForgetResource,
     KeepCleanup,
+    KeepTarget,
     OnResource,
     Operation,
     OperatorVerdict,
@@ -39,6 +40,7 @@ from garbagetruck.cluster.machine.outcomes import (
     ResourceChanged,
     SessionClosed,
     SessionsRenewed,
+    TargetKept,
 )
 from garbagetruck.cluster.machine.resources import outcomes_so_far
 
@@ -88,7 +90,7 @@ class Promises:
         self.quarantine = Quarantine(max([0, *left_ms]))
         self.unreported.clear()
 
-    def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:
+    def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:  # noqa: C901 - a case for each
         clock_ms, model = machine.clock_ms, self.model
         match asked, outcome:
             case AcquireLease(), LeaseGranted():
@@ -117,6 +119,8 @@ class Promises:
                 self._note_early_success(machine, asked)
             case KeepCleanup(), CleanupReported(state=ResourceState.CLEANED):
                 self.settled.add((asked.namespace, asked.resource))
+            case KeepTarget(), TargetKept():
+                self._note_target_keep(machine, asked, outcome)
             case _, Acknowledged() | ResourceChanged():
                 self._note_operator(clock_ms, asked, outcome)
 
@@ -162,6 +166,17 @@ class Promises:
                 self.kept[each.key] = max(each.token, self.kept.get(each.key, 0))
                 self.reopened.discard(self.generations.pop(each.lease_id, 0))  # a repeated keep changes nothing
         self._end(clock_ms, asked, ended)
+
+    def _note_target_keep(self, machine: Machine, asked: KeepTarget, outcome: TargetKept) -> None:
+        """Its owner is kept with it, unless the target was kept before. The walker gives the owner's name."""
+        self._rises(outcome.token)
+        owner = machine.resource(asked.namespace, asked.name)
+        is_there = getattr(owner, "generation", 0) == asked.generation and hasattr(owner, "leases")
+        if asked.generation and not is_there:
+            self.settled.add((asked.namespace, asked.name))
+        elif asked.generation and machine.kept_by(owner):
+            self.kept[f"{asked.namespace}/{asked.name}"] = outcome.token
+            self.reopened.discard(asked.generation)
 
     def _note_report(self, asked: ReportCleanup, outcome: CleanupReported) -> None:
         key = (asked.namespace, asked.resource)
