@@ -72,11 +72,6 @@ def parts_of(chosen: argparse.Namespace) -> list[Part]:
         ),
         Part(f"{logs} simulated logs", ["simulate", "--world", "raft", "--seeds", str(logs), *drawn], SIMULATION_S_MAX),
         Part(
-            f"{chosen.seeds} simulated applications",
-            ["simulate", "--world", "programs", "--seeds", str(chosen.seeds), *drawn],
-            SIMULATION_S_MAX,
-        ),
-        Part(
             f"mutants: {', '.join(chosen.mutant) or 'all'}",
             ["mutants", *chosen.mutant, "--jobs", JOBS],
             MUTANTS_S_MAX,
@@ -154,7 +149,7 @@ def main() -> int:
         "--seeds",
         type=int,
         default=300,
-        help=f"simulated clusters, as many applications, and {LOGS_PER_CLUSTER} times as many logs",
+        help=f"simulated clusters, and {LOGS_PER_CLUSTER} times as many logs",
     )
     parser.add_argument("--seed", type=int, default=1, help="the first of them, and that of every scenario")
     parser.add_argument("--mutant", action="append", default=[], help="default: all")

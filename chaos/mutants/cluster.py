@@ -1,4 +1,4 @@
-"""Mutants that the simulator of whole clusters must catch."""
+"""Mutants of the nodes, which break a promise about leases, time or the log."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -90,7 +90,7 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
     )
 
 
-@mutant(guard="ticker", breaks="I4", catcher=in_cluster(names="I4"))
+@mutant(guard="ticker", breaks="I4", catcher=in_cluster("timer", "slow", names="I4"))
 def idle_leader_logs_no_time(patch: Patch) -> None:
     """An idle leader logs no time, so nothing expires until a client writes."""
     patch.setattr(Ticker, "plan", lambda self: None)
@@ -128,7 +128,7 @@ def unknown_outcome_reported_as_failure(patch: Patch) -> None:
     patch.setattr(commit_queue, "OutcomeUnknown", NotLeader)
 
 
-@mutant(guard="request table", breaks="I6", catcher=in_cluster(names="I6"))
+@mutant(guard="request table", breaks="I6", catcher=in_cluster("timer", "kill", names="I6"))
 def retried_request_applies_twice(patch: Patch) -> None:
     """A retried request is applied again."""
     original = requests.remember
@@ -153,7 +153,11 @@ def fencing_tokens_repeat(patch: Patch) -> None:
     patch.setattr(leases, "view_lease", view_lease)
 
 
-@mutant(guard="targets: none contains another", breaks="I1", catcher=in_cluster(names="I1"))
+@mutant(
+    guard="targets: none contains another",
+    breaks="I1",
+    catcher=in_cluster("photo", "folder", "slow", names="I1: |I15: "),
+)
 def targets_may_overlap(patch: Patch) -> None:
     """The cleanup of a folder deletes a file that another resource uses."""
     patch.setattr(TargetIndex, "overlap", lambda self, target: None)
@@ -162,14 +166,14 @@ def targets_may_overlap(patch: Patch) -> None:
 @mutant(
     guard="resources: a claimed generation is not adopted",
     breaks="I1",
-    catcher=in_cluster("slow", names="I1|EntryNotApplied"),
+    catcher=in_cluster("rerun", "renew", "slow", names="I1|EntryNotApplied"),
 )
 def acquire_granted_during_cleanup(patch: Patch) -> None:
     """An acquire is granted on a resource whose cleanup is running, or may still take effect."""
     patch.setattr(resources, "being_cleaned", lambda state, resource: None)
 
 
-@mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("slow"))
+@mutant(guard="claims: as the leader saw it", breaks="I1", catcher=in_cluster("rerun", "slow"))
 def claim_ignores_resource_revision(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
     patch.setattr(cleanups, "_may_claim", lambda *_, **__: None)
@@ -201,7 +205,7 @@ def brake_releases_before_late_holders(patch: Patch) -> None:
     patch.setattr(brakes, "release", lambda *given, waits=True, returning=False: release(*given, waits=waits))
 
 
-@mutant(guard="lists: in order", breaks="I1", catcher=in_cluster("lists", names="out of order"))
+@mutant(guard="lists: in order", breaks="I1", catcher=in_cluster("lists", "slow", names="out of order"))
 def a_list_runs_out_of_order(patch: Patch) -> None:
     """After the first cleanup of a list, the others run from the last one backwards."""
     complete = cleanups._complete
@@ -218,19 +222,25 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
     patch.setattr(cleanups, "_complete", reordered)
 
 
-@mutant(guard="a denied renewal is a sign of life", breaks="I12", catcher=in_cluster("denied", names="I12"))
+@mutant(
+    guard="a denied renewal is a sign of life",
+    breaks="I12",
+    catcher=in_cluster("refuse", "renew", "scratch", names="I12"),
+)
 def a_denied_holder_counts_as_dead(patch: Patch) -> None:
     """When the lease of a holder that may not renew expires, its resource is cleaned."""
     patch.setattr(lockouts, "hold_if_locked_out", lambda state, lease: None)
 
 
-@mutant(guard="breaker: opens", breaks="I4", catcher=in_cluster("outage", "clock_rate", names="I4"))
+@mutant(
+    guard="breaker: opens", breaks="I4", catcher=in_cluster("store_outage", "clock_rate", "timer", names="I4: a store")
+)
 def breaker_never_opens(patch: Patch) -> None:
     """While the service behind a handler is down, all due cleanups keep calling it."""
     patch.setattr(FailureWatch, "verdict", lambda self, handler: None)
 
 
-@mutant(guard="fencing at the object store", breaks="I5", catcher=in_cluster("pause", "kill"))
+@mutant(guard="fencing at the object store", breaks="I5", catcher=in_cluster("rerun", "renew", "pause", "kill"))
 def the_store_does_not_fence(patch: Patch) -> None:
     """A store deletes an object whose token is higher than the claim's."""
 

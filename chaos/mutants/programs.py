@@ -1,4 +1,4 @@
-"""Mutants that the simulator of programs must catch."""
+"""Mutants that break a promise to programs."""
 
 import asyncio
 from dataclasses import replace
@@ -11,13 +11,18 @@ from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.state import SessionState
 from garbagetruck.client.session.tracked_lease import TrackedLease
-from garbagetruck.client.temporary.blocks import Temporary
+from garbagetruck.client.temporary.blocks import New, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
+from garbagetruck.cluster.api import places
 from garbagetruck.cluster.cleanup import store_watch
 from garbagetruck.cluster.machine import brakes, cleanups, comebacks, keeps, lockouts, queries, resources
 from garbagetruck.cluster.machine.standings import Ownership, ownership
 
-DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = "I15: .* under a running block", "I14: .* then deleted", "I4: .* gone"
+DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = (
+    "I15: .* under a running block|I1: .* while lease",
+    "I14: .* then deleted",
+    "I4: .* gone",
+)
 
 
 @mutant(
@@ -57,7 +62,7 @@ def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
 @mutant(
     guard="client: heartbeats for open blocks",
     breaks="I15",
-    catcher=in_programs("scratch", "outage", names=DELETED_IN_USE),
+    catcher=in_programs("scratch", "no_majority", names=DELETED_IN_USE),
 )
 def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     """After an outage of the cluster, the files of running blocks are deleted."""
@@ -67,7 +72,7 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
 @mutant(
     guard="client: a lost lease stays with its block",
     breaks="I15",
-    catcher=in_programs("scratch", "outage", names=DELETED_IN_USE),
+    catcher=in_programs("scratch", "no_majority", names=DELETED_IN_USE),
 )
 def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
     """A heartbeat releases the lost lease of a block that is still running."""
@@ -120,7 +125,7 @@ def taking_back_ignores_the_generation(patch: Patch) -> None:
 @mutant(
     guard="a denied heartbeat is a sign of life",
     breaks="I12",
-    catcher=in_programs("scratch", "refuse", names=DELETED_IN_USE),
+    catcher=in_programs("scratch", "refuse", names=f"I12: |{DELETED_IN_USE}"),
 )
 def a_refused_program_counts_as_dead(patch: Patch) -> None:
     """While a program's token is refused, the files of its running blocks are deleted."""
@@ -183,3 +188,46 @@ def tickets_count_for_the_brake(patch: Patch) -> None:
 def use_takes_no_lease_for_a_part(patch: Patch) -> None:
     """A folder is deleted while a block uses a file in it."""
     patch.setattr(queries, "ownership", lambda *asked: Ownership() if (found := ownership(*asked)).is_part else found)
+
+
+@mutant(guard="tickets: limits", breaks="I12", catcher=in_programs("disk_alarm", "temp", "take_over", names="I12: "))
+def an_alarm_refuses_a_ticket(patch: Patch) -> None:
+    """An alarm keeps consumers from their uploads, until the tickets have expired."""
+    patch.setattr(comebacks, "admits", lambda *_: False)
+
+
+@mutant(guard="tickets: lost answers", breaks="I15", catcher=in_programs("temp", "cancel", names=LEFT))
+def a_failed_hand_over_leaves_its_ticket(patch: Patch) -> None:
+    """A ticket that nobody got holds its thing until it expires."""
+    patch.setattr(Leasing, "take_back", lambda *_: asyncio.sleep(0))
+
+
+@mutant(
+    guard="keeps by target",
+    breaks="I14",
+    catcher=in_programs("keep_found", "folder", "slow", names=DELETED_THOUGH_KEPT),
+)
+def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
+    """`keep` returns for a file that nobody tracks, and the cleanup of the folder around it deletes the file."""
+    patch.setattr(Leasing, "keep", lambda self, place, *_, **__: asyncio.sleep(0, place))
+
+
+@mutant(
+    guard="keys of a lacking handler", breaks="I17", catcher=in_programs("no_handler", "temp", "use", names="I15: ")
+)
+def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
+    """At a node without the bucket's handler, `use` takes no lease."""
+    patch.setattr(places, "_refuse_unknown_key", lambda call, place: None)
+
+
+@mutant(guard="a new thing is where its cleanup points", breaks="I4", catcher=in_programs("temp", "slow", names=LEFT))
+def a_place_is_derived_twice(patch: Patch) -> None:
+    """The client takes a new key from the folder as it was typed, and its cleanup from the node's spelling."""
+    begin = New._begin
+
+    async def as_typed(self: New) -> Any:
+        place = await begin(self)
+        place.path = str(self._folder).removeprefix(f"{place.root}/") + place.path.partition("/")[2]
+        return place
+
+    patch.setattr(New, "_begin", as_typed)

@@ -1,4 +1,4 @@
-"""Mutants of workers and of their dispatch. The simulator of programs must catch them."""
+"""Mutants of workers and of their dispatch."""
 
 from typing import Any
 

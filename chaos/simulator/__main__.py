@@ -1,8 +1,7 @@
 """`python -m garbagetruck.chaos.simulator --seeds N --start S` runs N seeds, and reports violations.
 
-`--world cluster` runs whole clusters with clients. `--world raft` runs only the log, which is faster and reaches more
-of the log's edge cases. `--world programs` runs an application on the real client, and judges what it sees. All run
-pysyncobj on simulated disks and connections.
+`--world cluster`, or `programs`, runs whole clusters with programs on the real client. `--world raft` runs only the
+log, which is faster and reaches more of its edge cases. Both run pysyncobj on simulated disks and connections.
 
 Exit codes: 0 all passed, 1 a violation, 3 some were undecided because no fault had an effect.
 """

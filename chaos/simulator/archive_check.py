@@ -15,7 +15,7 @@ from garbagetruck.cluster.backup.recovery.restore import first_snapshot_pieces
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, plan, read
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Succession
+from garbagetruck.cluster.machine.model import INCARNATION_MAX, Succession
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.replication.machine_snapshots import framed
@@ -46,8 +46,8 @@ class ArchiveCheck:
         self._payload_at = payload_at
         self._digest_behind = digest_behind
         self._fail = fail
-        self._compared: dict[int, int] = {}
-        """By incarnation: entries up to there were compared."""
+        self._incarnation, self._compared = 1, 0
+        """The entries of this incarnation were compared up to there."""
         self.history = HistoryCheck(storage.history, fail)
         self.restores = 0
         self.archived_index = 0
@@ -55,8 +55,8 @@ class ArchiveCheck:
     def look(self) -> None:
         """Restore from what is there at this moment."""
         self._compare_entries()
-        source = self._restore()
-        if source is None:
+        source = source_of(self._storage)
+        if source is None or source.incarnation != self._incarnation:
             return
         self.restores += 1
         furthest = max(source.archive_last_index, source.snapshot.header.index if source.snapshot is not None else 0)
@@ -67,6 +67,11 @@ class ArchiveCheck:
         if known is not None and known != found:
             self._fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
         RestoreCheck(state, succession, self._fail).judge()
+
+    def began_again(self, incarnation: int, index: int) -> None:
+        """The cluster was restored, and its log goes on after `index`."""
+        self._incarnation, self._compared, self.archived_index = incarnation, index, 0
+        self.history.began_again(incarnation)
 
     def has_all_up_to(self, index: int) -> bool:
         """Whether all entries up to there are archived, and covered by the history."""
@@ -79,38 +84,39 @@ class ArchiveCheck:
         if self.archived_index < known:
             self._fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
 
-    def _restore(self) -> StoredSource | None:
-        reserved = at_once(self._storage.incarnations.reserved())
-        if not reserved:
-            return None
-        try:
-            found = at_once(plan(self._storage, reserved, NOW))
-            return at_once(read(self._storage, found, NOW, location="memory", skips={}, level=LEVEL_NEWEST))
-        except NothingToRestore:
-            return None
-
     def _make(self, source: StoredSource) -> tuple[State, Succession]:
         """Rebuild the state as a restoring node would, and check the incarnation that follows."""
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
-        pieces = first_snapshot_pieces(self._storage, source, wanted, index=source.last_index + 1, skips={})
-        state, succession = restoring.read_former(framed(at_once(_all(pieces))))
+        state, succession = restoring.read_former(framed(pieces_of(self._storage, source, wanted)))
         assert succession is not None, "it is told by what it is made of"
         return state, succession
 
     def _compare_entries(self) -> None:
-        for reservation in at_once(self._storage.incarnations.reserved()):
-            number = reservation.incarnation.number
-            for span in at_once(self._storage.archive.spans(number)):
-                last_index = min(span.last_index, self._known())
-                for index in range(max(span.first_index, self._compared.get(number, 0) + 1), last_index + 1):
-                    self._compare(number, index)
-                self._compared[number] = max(self._compared.get(number, 0), last_index)
-                self.archived_index = max(self.archived_index, span.last_index)
+        for span in at_once(self._storage.archive.spans(self._incarnation)):
+            last_index = min(span.last_index, self._known())
+            for index in range(max(span.first_index, self._compared + 1), last_index + 1):
+                entry = at_once(_first(self._storage.archive.read(self._incarnation, index, index)))
+                if entry.payload != (self._payload_at(index) or b""):
+                    self._fail(f"I3: entry {index} is archived with another payload than the nodes applied")
+            self._compared = max(self._compared, last_index)
+            self.archived_index = max(self.archived_index, span.last_index)
 
-    def _compare(self, incarnation: int, index: int) -> None:
-        entry = at_once(_first(self._storage.archive.read(incarnation, index, index)))
-        if entry.payload != (self._payload_at(index) or b""):
-            self._fail(f"I3: entry {index} is archived with another payload than the nodes applied")
+
+def source_of(storage: MemoryStorage, before: int = INCARNATION_MAX) -> StoredSource | None:
+    """What a restore finds of the incarnations before that one."""
+    reserved = [each for each in at_once(storage.incarnations.reserved()) if each.incarnation.number < before]
+    if not reserved:
+        return None
+    try:
+        found = at_once(plan(storage, reserved, NOW))
+        return at_once(read(storage, found, NOW, location="memory", skips={}, level=LEVEL_NEWEST))
+    except NothingToRestore:
+        return None
+
+
+def pieces_of(storage: MemoryStorage, source: StoredSource, succession: Succession) -> list[bytes]:
+    """The first snapshot of the next incarnation."""
+    return at_once(_all(first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={})))
 
 
 async def _all(pieces: AsyncIterator[bytes]) -> list[bytes]:

@@ -1,109 +1,82 @@
-"""Decides when a run is over, and checks the final state.
+"""Lets a run come to rest after its last fault, and checks the final state.
 
-After faults and clients have stopped, time passes until the cluster is idle or the deadline is reached. It is idle when
-it has no lease, session or resource, every node has applied and archived everything, no membership change is running,
-and no late request can reach the store. After that, nodes would only log the time.
+What should be gone is judged while the programs idle, since a forgotten lease would end with them. Then they end, too.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
-from garbagetruck.chaos.simulator.clients import Client
+from garbagetruck.chaos.simulator.log_check import LogCheck
 from garbagetruck.chaos.simulator.member_operator import MemberOperator
-from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
-from garbagetruck.chaos.simulator.oracle import Oracle
+from garbagetruck.chaos.simulator.nodes import node_of
+from garbagetruck.chaos.simulator.programs.operator import Operator
+from garbagetruck.chaos.simulator.programs.program import Application, Program
 from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.store import ObjectStore
-from garbagetruck.chaos.simulator.world import World
 
-ARCHIVE_LAG_S = 10
-"""The longest archive lag without faults: the archiver's longest backoff, plus the work after it."""
-LAG_S = 1
-"""The longest lag of a node without faults."""
-CLIENTS_END_S = 60
-"""A stopped client finishes its habit. It may still take a lease much later, if it keeps calling removed nodes."""
-LOOK_BACK_S = 3
-"""A run may end once entries of this age are archived. Newer ones may always exist, because nodes log the time."""
+WAIT_S_MAX = 40
+"""Longer than the longest job, and than a TTL with the time that cleanups may take."""
+LAG_S, ARCHIVE_LAG_S = 1, 3
+"""A run may end once entries of these ages are applied and archived. Newer ones always exist, as nodes log the time."""
 
 
 class Ending:
-    """The end of one run. It only reads the parts that it is given."""
+    """The end of one run."""
 
     def __init__(
         self,
-        *,
-        world: World,
+        application: Application,
         hosts: Sequence[Host],
-        store: ObjectStore,
-        oracle: Oracle,
-        log: RaftOracle,
-        member_operator: MemberOperator,
-        archive_check: ArchiveCheck | None,
+        operator: Operator,
+        members: MemberOperator,
+        check: LogCheck,
     ) -> None:
-        self._world = world
-        self._hosts = hosts
-        self._store = store
-        self._oracle = oracle
-        self._log = log
-        self._member_operator = member_operator
-        self._archive_check = archive_check
+        self._world, self._oracle, self._store = application.world, application.oracle, application.stores.own
+        self._hosts, self._operator, self._members, self._check = hosts, operator, members, check
         self._applied: list[int] = []
         """The highest applied index at each second."""
 
-    def wait(self, clients: Sequence[Client], within_s: int) -> None:
-        """Let time pass until nothing is left to happen, and for at most `within_s` after the last client has ended."""
-        world = self._world
-        second = stopped_s = ended_s = world.now_ns // NS_PER_S
-        while second < ended_s + within_s:
-            if not all(client.has_ended for client in clients):
-                ended_s = min(second, stopped_s + CLIENTS_END_S)
-            elif self._is_quiet():
-                return
-            second += 1
-            world.run_until(second * NS_PER_S)
-            self._applied.append(self._log.applied_max)
+    def settle(self, are_episodes_over: Callable[[], bool], programs: Collection[Program]) -> None:
+        world, operator, left_over = self._world, self._operator, self._oracle.left_over
+        if not self.wait(are_episodes_over):
+            world.fail("I4: the operator cannot finish, long after the last fault")
+        if not self.wait(lambda: all(each.is_idle for each in programs)):
+            world.fail("I15: a job hangs, long after the last fault")
+        if not self.wait(lambda: not left_over(operator.named), operator.tidy):
+            world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, or named by status")
+        for each in programs:
+            each.terminate()
+        operator.is_settled = False
+        self.wait(lambda: operator.is_settled and not self._store.under_way, operator.tidy)
+        self.wait(self._has_caught_up)
+        if not world.failures:
+            self._judge()
 
-    def judge(self) -> None:
-        """Check that everything has finished."""
-        if self._member_operator.is_busy:
+    def wait(self, is_over: Callable[[], object], each_second: Callable[[], None] = lambda: None) -> bool:
+        """Let time pass until `is_over`, or until a violation. Returns False after `WAIT_S_MAX`."""
+        for _ in range(WAIT_S_MAX):
+            if self._world.failures or is_over():
+                return True
+            each_second()
+            self._world.run_until(self._world.now_ns + NS_PER_S)
+            self._applied.append(self._check.cluster.oracle.applied_max)
+        return False
+
+    def _has_caught_up(self) -> bool:
+        applied, archive = self._applied_by_node(), self._check.archive
+        if len(applied) < len(self._hosts) or self._members.is_busy or len(self._applied) <= ARCHIVE_LAG_S:
+            return False
+        is_archived = archive is None or archive.has_all_up_to(self._applied[-1 - ARCHIVE_LAG_S])
+        return is_archived and min(applied.values()) >= self._applied[-1 - LAG_S]
+
+    def _judge(self) -> None:
+        if self._members.is_busy:
             self._world.fail("I4: a change of the members has not finished, long after the last fault")
-        applied = {node.name: node.applier.applied_index for node in self._nodes()}
-        if len(applied) < len(self._hosts):
+        if len(applied := self._applied_by_node()) < len(self._hosts):
             self._world.fail(f"I4: only {sorted(applied)} run, long after the last fault")
-        self._log.judge_end(applied, self._applied_before(LAG_S))
-        if self._archive_check is not None:
-            self._archive_check.judge_end(self._applied_before(ARCHIVE_LAG_S))
-            self._archive_check.history.judge_end(self._applied_before(ARCHIVE_LAG_S))
-        left = self._oracle.orphans(sorted(self._store.objects))
-        if left:
-            self._world.fail(f"I4: {left} were orphaned and not reclaimed; {self._why_not()}")
-        if not self._oracle.kept <= set(self._store.objects):
-            self._world.fail(f"I14: kept keys are gone: {sorted(self._oracle.kept - set(self._store.objects))}")
+        self._check.cluster.oracle.judge_end(applied, self._applied[-1 - LAG_S])
+        if (archive := self._check.archive) is not None:
+            archive.judge_end(self._applied[-1 - ARCHIVE_LAG_S])
+            archive.history.judge_end(self._applied[-1 - ARCHIVE_LAG_S])
 
-    def _is_quiet(self) -> bool:
-        nodes = self._nodes()
-        if len(nodes) < len(self._hosts) or self._member_operator.is_busy or self._store.under_way:
-            return False
-        if len(self._applied) <= LOOK_BACK_S or any(map(_has_something, nodes)):
-            return False
-        if any(node.applier.applied_index < self._applied_before(LAG_S) for node in nodes):
-            return False
-        return self._archive_check is None or self._archive_check.has_all_up_to(self._applied_before(LOOK_BACK_S))
-
-    def _applied_before(self, seconds: int) -> int:
-        """Return the highest applied index of that many seconds ago."""
-        return self._applied[-1 - seconds] if seconds < len(self._applied) else 0
-
-    def _nodes(self) -> list[SimulatedNode]:
-        return [node for node in map(node_of, self._hosts) if node is not None]
-
-    def _why_not(self) -> str:
-        node = next((each for each in self._nodes() if each.leadership.leading), None)
-        return "no node leads" if node is None else f"{node.name} says {node.machine.summary()}"
-
-
-def _has_something(node: SimulatedNode) -> bool:
-    summary = node.machine.summary()
-    return bool(summary.leases or summary.sessions or summary.resources)
+    def _applied_by_node(self) -> dict[str, int]:
+        return {node.name: node.applier.applied_index for node in filter(None, map(node_of, self._hosts))}

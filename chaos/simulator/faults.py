@@ -1,31 +1,35 @@
 """Faults of whole nodes, in addition to `raft.faults`. Also records when no node could reach a majority."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.nodes import node_of
-from garbagetruck.chaos.simulator.raft.faults import Faults, Kind
+from garbagetruck.chaos.simulator.raft.faults import KINDS, Faults, Kind
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX, Host
 from garbagetruck.chaos.simulator.remote_storage import REMOTE_STORAGE
 from garbagetruck.chaos.simulator.store import STORE
 
 RESTART_MS = 300
+OUTAGE_MS = (2_000, 4_400, 6_000, 10_000)
+OF_PEERS = ("cut", "one_way", "cut_pair", "split", "flap", "reset", "slow_link", "hand_over", "stall_leader")
 FLAP_MS = (50, 200, 700)
 LATE_MS = (20, 150, 400)
 JUMPS_MS = (-86_400_000, -3_000, 3_000, 86_400_000)
 
 
 class ClusterFaults(Faults):
-    """`clients` names the clients that may be cut off."""
+    """It has the kinds of the storage only with `has_storage`, and those of a pair of nodes only if there is one."""
 
-    def __init__(self, *, clients: Sequence[str], has_storage: bool, **options: Any) -> None:
-        more = (*_MORE, *_OF_THE_STORAGE) if has_storage else _MORE
-        super().__init__(more=more, never_calm=True, **options)
-        self._clients = clients
+    def __init__(self, *, has_storage: bool, **options: Any) -> None:
+        super().__init__(more=(*_MORE, *_OF_THE_STORAGE), never_calm=True, **options)
+        left_out = (*(() if has_storage else OF_THE_STORAGE), *(() if len(self._hosts) > 1 else OF_PEERS))
+        self._kinds = [each for each in self._kinds if each.__name__ not in left_out]
         self._no_majority_since_ns: int | None = None
+        self._rests_until_ns = 0
         self.windows: list[tuple[int, int]] = []
         """(from, to) between which no renewal could be accepted."""
 
@@ -43,7 +47,7 @@ class ClusterFaults(Faults):
             node.main.stall(stalled=False)
             others = (node_of(each) for each in self._hosts)
             alone = all(other is None or other.replica.status.term <= epoch for other in others)
-            if host.is_up and host.node is node and epoch and alone and self._oracle.term_max <= epoch:
+            if host.is_up and host.node is node and epoch and alone and self._oracle().term_max <= epoch:
                 # The node led throughout and served no client. For renewals that equals having no majority.
                 self.windows.append((since_ns, self._world.now_ns))
 
@@ -74,9 +78,26 @@ class ClusterFaults(Faults):
         host.wall_ahead_ms = self._random.choice(JUMPS_MS)
         self._end_after(last_ms, partial(setattr, host, "wall_ahead_ms", 0))
 
-    def cut_client(self, host: Host, last_ms: int) -> None:
+    def no_majority(self, host: Host, last_ms: int) -> None:
+        """All nodes, or a majority, are killed, lose power or are stopped, mostly for longer than a TTL."""
+        del host, last_ms
+        if self._world.now_ns < self._rests_until_ns:
+            return
+        count, last_ms = len(self._hosts), self._random.choice(OUTAGE_MS)
+        self._rests_until_ns = self._world.now_ns + (last_ms + OUTAGE_MS[0]) * NS_PER_MS
+        stop = self._random.choice((Host.kill, Host.pull_plug, Host.pause))
+        for each in self._random.sample(self._hosts, self._random.randint(count // 2 + 1, count)):
+            stop(each)
+            self._end_after(last_ms, each.resume)
+            self._end_after(last_ms, each.start)
+
+    def restarts(self, host: Host, last_ms: int) -> None:
+        """One node after the other is killed and started."""
         del host
-        self._cut_off(self._random.choice(self._clients), last_ms)
+        each_ms = last_ms // len(self._hosts)
+        for position, each in enumerate(self._hosts):
+            self._end_after(position * each_ms, each.kill)
+            self._end_after(position * each_ms + each_ms // 2, each.start)
 
     def no_store(self, host: Host, last_ms: int) -> None:
         del host
@@ -96,7 +117,7 @@ class ClusterFaults(Faults):
             self.bitten["kill_at_step"] += 1
             host.kill()
             self._end_after(RESTART_MS, host.start)
-        self._watch()
+        self.watch()
 
     def _cut_off(self, name: str, last_ms: int) -> None:
         before = set(self._network.conditions.cut)
@@ -108,13 +129,13 @@ class ClusterFaults(Faults):
     @override
     def _strike(self, host: Host, last_ms: int) -> None:
         super()._strike(host, last_ms)
-        self._watch()
+        self.watch()
 
     @override
     def _end_after(self, last_ms: int, end: Callable[[], object]) -> None:
         def ended() -> None:
             end()
-            self._watch()
+            self.watch()
 
         super()._end_after(last_ms, ended)
 
@@ -125,9 +146,10 @@ class ClusterFaults(Faults):
             node = node_of(host)
             if node is not None:
                 node.main.stall(stalled=False)
-        self._watch()
+        self.watch()
 
-    def _watch(self) -> None:
+    def watch(self) -> None:
+        """Call it whenever a majority may have come back."""
         now_ns = self._world.now_ns
         if self._majority():
             if self._no_majority_since_ns is not None:
@@ -153,7 +175,8 @@ _MORE: tuple[Kind, ...] = (
     ClusterFaults.clock_rate,
     ClusterFaults.flap,
     ClusterFaults.slow_link,
-    ClusterFaults.cut_client,
+    ClusterFaults.no_majority,
+    ClusterFaults.restarts,
     ClusterFaults.no_store,
 )
 _OF_THE_STORAGE: tuple[Kind, ...] = (
@@ -161,3 +184,5 @@ _OF_THE_STORAGE: tuple[Kind, ...] = (
     ClusterFaults.no_depot,
     ClusterFaults.wall_jump,
 )
+OF_THE_STORAGE = tuple(each.__name__ for each in _OF_THE_STORAGE)
+OF_THE_CLUSTER = tuple(dict.fromkeys(each.__name__ for each in (*KINDS, *_MORE, *_OF_THE_STORAGE)))

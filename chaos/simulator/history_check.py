@@ -17,33 +17,38 @@ class HistoryCheck:
     def __init__(self, history: HistoryStorage, fail: Callable[[str], None]) -> None:
         self._history = history
         self._fail = fail
-        self._endings: list[tuple[int, int, Ending]] = []
-        """Each with its entry's index and its time of day."""
+        self._endings: list[tuple[tuple[int, int], int, Ending]] = []
+        """Each with its entry's incarnation and index, and its time of day."""
+        self._incarnation = 1
         self._now_ms = 0
         self._clock_went_back = False
 
     @property
     def recorded_index(self) -> int:
         extent = at_once(self._history.extent())
-        return 0 if extent is None else extent.position.index
+        return extent.position.index if extent and extent.position.incarnation == self._incarnation else 0
 
     def applied(self, index: int, endings: Sequence[Ending], machine: Machine) -> None:
         now_ms = machine.time_of_day(machine.clock_ms)
         self._clock_went_back |= now_ms < self._now_ms
         self._now_ms = now_ms
-        self._endings += [(index, now_ms, each) for each in endings]
+        self._endings += [((self._incarnation, index), now_ms, each) for each in endings]
+
+    def began_again(self, incarnation: int) -> None:
+        """The cluster was restored. The history keeps its rows, and must state a gap for those that it lacks."""
+        self._incarnation = incarnation
 
     def judge_end(self, known: int) -> None:
         """Check the history long after the last fault. Entries up to `known` were applied a while ago."""
         extent = at_once(self._history.extent())
-        if extent is None or extent.position.index < known:
+        if extent is None or self.recorded_index < known:
             self._fail(f"I4: the history covers {self.recorded_index} of {known} entries, long after the last fault")
             return
         if any(gap.reason == PUT_BACK for gap in extent.gaps):
             self._fail("I13: the history says that disks were put back, and none were")
         rows = Counter(map(_identity, self._rows()))
-        for index, at_ms, ending in self._endings:
-            if index > extent.position.index:
+        for (incarnation, index), at_ms, ending in self._endings:
+            if (incarnation, index) > (extent.position.incarnation, extent.position.index):
                 break
             if rows[_identity(ending)]:
                 rows[_identity(ending)] -= 1

@@ -22,6 +22,14 @@ TIMEOUT_S = 2.0
 class MemberOperator(Operator):
     """An operator of whole nodes. Each change keeps one request id across retries."""
 
+    def stop(self) -> None:
+        """All disks are lost: drop the changes that are running, and begin no more."""
+        self._tasks, self._suspects, self._until_ns = [], [], 0
+
+    def add_again(self, host: Host) -> None:
+        """Let a machine join a restored cluster."""
+        self._await_vote(host)
+
     @override
     def _ask_at(self, leader: Host, running: RaftNode, task: MemberChange) -> None:
         assert isinstance(running, SimulatedNode)

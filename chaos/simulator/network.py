@@ -10,6 +10,7 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.world import Process, World
 
 Pair = tuple[str, str]
+RESEND_NS = 200 * NS_PER_MS
 
 
 @dataclass(slots=True)
@@ -35,27 +36,37 @@ class Network:
         self.apart: set[str] = set()
         """Processes that are cut off from all others, regardless of `conditions`."""
         self.lost = 0
+        """Messages that a cut has swallowed, or that had to be sent again."""
 
     def passes(self, source: str, target: str) -> bool:
         if self.apart and (source in self.apart or target in self.apart):
             return False
         return (source, target) not in self.conditions.cut
 
-    def delay_ns(self, source: str, target: str) -> int:
+    def delay_ns(self, source: str, target: str, more_ns: int = 0) -> int:
         """How long a message that leaves now is under way."""
         low, high = self.conditions.delay_ms
-        arrives_ns = self._world.now_ns + int(self._random.uniform(low, high) * NS_PER_MS)
+        arrives_ns = self._world.now_ns + int(self._random.uniform(low, high) * NS_PER_MS) + more_ns
         arrives_ns = max(arrives_ns, self._last_ns.get((source, target), 0) + 1)
         self._last_ns[(source, target)] = arrives_ns
         return arrives_ns - self._world.now_ns
 
     def send(self, source: str, target: Process, deliver: Callable[[], object]) -> bool:
-        """Send one message. Return False if it is lost."""
-        if not self.passes(source, target.name) or self._random.happens(self.conditions.loss):
+        """Send one message. Return False if a cut swallows it. After any other loss it is sent again, as by TCP."""
+        if not self.passes(source, target.name):
             self.lost += 1
             return False
-        target.post(self.delay_ns(source, target.name), deliver)
+        losses = 0
+        while self._random.happens(self.conditions.loss):
+            losses += 1
+        self.lost += losses
+        target.post(self.delay_ns(source, target.name, losses * RESEND_NS), deliver)
         return True
+
+    def insist(self, source: str, target: Process, deliver: Callable[[], object]) -> None:
+        """Send one message, also after a cut."""
+        if target.alive and not self.send(source, target, deliver):
+            self._world.after(RESEND_NS, lambda: self.insist(source, target, deliver))
 
     def isolate(self, name: str, others: list[str], *, inbound: bool = True, outbound: bool = True) -> None:
         """Cut a process off from others, in one direction or both."""

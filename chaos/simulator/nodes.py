@@ -5,7 +5,7 @@ Must not know: which parts a node has, how they are connected, or which tasks th
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from typing_extensions import override
@@ -13,16 +13,14 @@ from typing_extensions import override
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.addresses import HostBook
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, Cluster, RaftNode, SimulatedReplica
+from garbagetruck.chaos.simulator.raft.host import Cluster, Host
+from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, RaftNode, SimulatedReplica
 from garbagetruck.chaos.simulator.raft.tcp import WireNetwork
 from garbagetruck.chaos.simulator.remote_storage import RemoteStorage
 from garbagetruck.chaos.simulator.settings import TUNING, DrawnSettings
-from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
 from garbagetruck.chaos.simulator.world import Process
-from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import Operation, SetBounds
@@ -45,7 +43,6 @@ class NodeEnvironment:
     """What all nodes of a run share, and the oracle's hooks."""
 
     network: Network
-    store: ObjectStore
     storage: MemoryStorage | None
     """The storage outside the nodes, in runs that have one."""
     calm_from_ms: int
@@ -55,8 +52,7 @@ class NodeEnvironment:
     on_proposed: Callable[[bytes], None]
     on_applied: Callable[["SimulatedNode", Applied], None]
     on_restored: Callable[["SimulatedNode"], None]
-    make_handlers: Callable[["SimulatedNode"], HandlerRegistry] | None = None
-    """By default a node has the store's handler alone."""
+    make_handlers: Callable[["SimulatedNode"], HandlerRegistry]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,25 +85,18 @@ class RemovedError(Exception):
 class SimulatedNode(RaftNode):
     """One node, from a start to its exit. `parts` is the product's node."""
 
+    _host: Host
+
     def __init__(self, context: NodeEnvironment, host: Host, cluster: Cluster, number: int) -> None:
         self._context = context
         self.is_listening = False
         """Whether the start is complete, so that a real node's ports would be open."""
         super().__init__(host, cluster, number)
-        self._ids = self._stream("ids")
 
     @property
     def process(self) -> Process:
         """What the node's main loop runs in."""
         return self.main
-
-    def fresh_id(self) -> str:
-        """Draw an id, as the API does."""
-        return f"{self.name}-{self._ids.getrandbits(80):020x}"
-
-    def target_of(self, parameters: Mapping[str, str]) -> str:
-        """Derive a cleanup's canonical target, as the API does."""
-        return self.parts.world.handlers.canonical_target(STORE, parameters)
 
     # --- building -----------------------------------------------------------------------------------------------------
 
@@ -118,7 +107,7 @@ class SimulatedNode(RaftNode):
             cluster_id=CLUSTER_ID,
             node_id=host.name,
             disk_id=host.disk_id,
-            incarnation=host.incarnation,
+            incarnation=self._cluster.incarnation,
             has_journal=True,
             joined=host.founders is None,
         )
@@ -157,17 +146,12 @@ class SimulatedNode(RaftNode):
                 on_bug=self.on_fatal,
                 wire_format=PEER,
             ),
-            connections_max=0,  # clients call the gateway directly
+            connections_max=0,  # it opens no port: `programs.channels` calls its API
             storage=storage,
-            handlers=context.make_handlers(self) if context.make_handlers else self._store_handler(),
+            handlers=context.make_handlers(self),
             memory=HostMemory(host),
             on_fatal=self.on_fatal,
         )
-
-    def _store_handler(self) -> HandlerRegistry:
-        context = self._context
-        handler = StoreHandler(world=self.main.world, network=context.network, process=self.main, store=context.store)
-        return HandlerRegistry([Registered(HandlerSettings(name=STORE, kind=STORE, options={}), handler)])
 
     def _wall_ns(self) -> int:
         return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS

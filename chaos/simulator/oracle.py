@@ -4,7 +4,8 @@ Times are the world's nanoseconds. The oracle shares no code with `cluster` and 
 repeat their mistakes.
 """
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
 from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseModel, Promise, misordered_tokens
@@ -16,7 +17,7 @@ class Span:
 
     why: str
     since_ns: int
-    until_ns: int | None = None
+    until_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +36,6 @@ class Oracle:
     fail: Callable[[str], None]
     foreign: set[str] = field(default_factory=set)
     """Keys that no lease ever named."""
-    kept: set[str] = field(default_factory=set)
-    """Keys that an acknowledged release has kept."""
-    maybe_kept: set[str] = field(default_factory=set)
-    """Keys of such releases whose outcome is unknown."""
     model: LeaseModel = field(default_factory=LeaseModel)
     order: CleanupOrder = field(default_factory=CleanupOrder)
     ended: set[str] = field(default_factory=set)
@@ -48,27 +45,33 @@ class Oracle:
     """How many checks were made."""
     spared: dict[str, list[Span]] = field(default_factory=dict)
     """By key."""
+    timers: set[str] = field(default_factory=set)
+    """The leases that nobody has renewed, or has promised to renew."""
+    _silent: set[str] = field(default_factory=set)
+    """The holders of which any other lease has expired."""
     _answers: dict[str, tuple[str, int]] = field(default_factory=dict)
-    _not_applied: dict[str, str] = field(default_factory=dict)
-    _attempts: dict[str, str] = field(default_factory=dict)
+    _first_sent_ns: dict[str, int] = field(default_factory=dict)
+    _attempts: Counter[str] = field(default_factory=Counter)
+    """How many attempts at each request may have an effect."""
     _created: dict[str, str] = field(default_factory=dict)
-    _created_ids: set[str] = field(default_factory=set)
+    _given_up: set[str] = field(default_factory=set)
     _digests: dict[int, tuple[int, str]] = field(default_factory=dict)
     _least_lead_ns: int | None = None
     _stamps: list[tuple[int, int]] = field(default_factory=list)
 
     # -- clients ----------------------------------------------------------------------------------------------
 
-    def attempted(self, request_id: str, lease_id: str) -> None:
-        """A node drew a lease id for an attempt at a request."""
-        self._attempts[lease_id] = request_id
+    def attempted(self, request_id: str) -> None:
+        """A client sends an attempt at an acquire."""
+        self._first_sent_ns.setdefault(request_id, self.now_ns())
+        self._attempts[request_id] += 1
 
-    def not_applied(self, lease_id: str, error: str) -> None:
+    def not_applied(self, request_id: str, error: str) -> None:
         """An attempt failed with an error that promises that nothing was applied, nor will be."""
         self.checks += 1
-        self._not_applied[lease_id] = error
-        if lease_id in self._created_ids:
-            self.fail(f"I11: lease {lease_id} was made, and its request answered with {error}")
+        self._attempts[request_id] -= 1
+        if request_id in self._created and not self._attempts[request_id]:
+            self.fail(f"I11: lease {self._created[request_id]} was made, and its request answered with {error}")
 
     def acquired(
         self,
@@ -77,13 +80,13 @@ class Oracle:
         lease_id: str,
         key: str,
         token: int,
-        first_sent_ns: int,
         sent_ns: int,
         remaining_ms: int,
         session_id: str = "",
     ) -> None:
         """An acquire was acknowledged, just now. `remaining_ms` 0: the answer is that the lease is over already."""
         self.checks += 1
+        first_sent_ns = self._first_sent_ns.get(request_id, sent_ns)
         first = self._answers.setdefault(request_id, (lease_id, token))
         if first != (lease_id, token):
             self.fail(f"I6: request {request_id} was answered with {first} and then with {(lease_id, token)}")
@@ -100,8 +103,8 @@ class Oracle:
         lease.lifetime.extend(sent_ns, remaining_ms)
         for violation in misordered_tokens(self.model.by_lease.values()):
             self.fail(violation)
-        if not remaining_ms:
-            lease.release(first_sent_ns)  # nobody ever relied on it
+        if not remaining_ms or {request_id, lease_id} & self._given_up:
+            lease.release(first_sent_ns)  # nobody relies on it
             return
         # A removal may overtake the acknowledgement. Its token shows whether the lease existed by then.
         for removal in self.removals:
@@ -109,59 +112,56 @@ class Oracle:
                 self._removed_in_use(removal, lease)
 
     def renewed(self, lease_id: str, sent_ns: int, remaining_ms: int) -> None:
-        self.model.by_lease[lease_id].lifetime.extend(sent_ns, remaining_ms)
+        if lease := self.model.by_lease.get(lease_id):
+            lease.lifetime.extend(sent_ns, remaining_ms)
 
     def session_renewed(self, session_id: str, sent_ns: int, remaining_ms: int) -> None:
         self.model.sessions[session_id].extend(sent_ns, remaining_ms)
 
     def denied(self, lease_id: str) -> None:
         """A renewal was denied for lack of a right, just now."""
-        self.model.by_lease[lease_id].lifetime.deny(self.now_ns())
+        if lease := self.model.by_lease.get(lease_id):
+            lease.lifetime.deny(self.now_ns())
 
-    def releasing(self, lease_id: str) -> None:
-        """Its client stops relying on it, whatever becomes of the call."""
-        self.model.by_lease[lease_id].release(self.now_ns())
+    def session_denied(self, session_id: str) -> None:
+        self.model.sessions[session_id].deny(self.now_ns())
+
+    def releasing(self, named: str) -> None:
+        """A client stops relying on a lease, whatever becomes of the call. It names the lease, or its request."""
+        self._given_up.add(named)
+        if lease := self.model.by_lease.get(self._answers.get(named, (named,))[0]):
+            lease.release(self.now_ns())
+
+    def releasing_all(self, key: str) -> None:
+        for lease in self.model.by_key.get(key, ()):
+            lease.release(self.now_ns())
 
     def closing(self, session_id: str) -> None:
         self.model.sessions[session_id].close(self.now_ns())
 
     def told_ended(self, lease_id: str, what: str) -> None:
-        """The cluster said that a lease is over, by a refusal or in a linearizable read."""
+        """The cluster said that a lease is over: by a refusal, an event, or in a linearizable read."""
         self.checks += 1
-        lease = self.model.by_lease[lease_id]
         self.ended.add(lease_id)
-        if lease.relied_on(self.now_ns()):
+        if self.protected(lease_id):
+            lease = self.model.by_lease[lease_id]
             left_ms = (lease.until_ns - self.now_ns()) / NS_PER_MS
             self.fail(f"I7: lease {lease_id} on {lease.key} was ended {left_ms:.3f} ms too early, or more ({what})")
 
     def session_told_ended(self, session_id: str, what: str) -> None:
         self.checks += 1
-        left_ns = self.model.sessions[session_id].until_ns - self.now_ns()
-        if left_ns > 0:
+        session = self.model.sessions[session_id]
+        if (left_ns := min(session.until_ns, session.closed_ns) - self.now_ns()) > 0:
             self.fail(f"I7: session {session_id} was ended {left_ns / NS_PER_MS:.3f} ms too early, or more ({what})")
 
     def protected(self, lease_id: str) -> bool:
         """Whether its client may rely on the lease now."""
-        return self.model.by_lease[lease_id].relied_on(self.now_ns())
+        return lease_id in self.model.by_lease and self.model.by_lease[lease_id].relied_on(self.now_ns())
 
-    def may_be_known(self, key: str) -> None:
-        """A key that no lease ever named is about to be imported."""
-        if key in self.foreign:
-            self.foreign.discard(key)
-            self.maybe_kept.add(key)
-
-    def spare(self, key: str, why: str) -> None:
+    def spare(self, key: str, why: str, until_ns: int = NEVER_NS) -> Span:
         """No cleanup of the key may begin from now on. An earlier attempt may still take effect."""
-        self.spared.setdefault(key, []).append(Span(why, self.now_ns()))
-
-    def spare_no_more(self, key: str, why: str) -> None:
-        for span in self.spared.get(key, ()):
-            if span.why == why and span.until_ns is None:
-                span.until_ns = self.now_ns()
-
-    def heard_ns(self, session_id: str, ttl_ms: int) -> int:
-        """When its client sent the last heartbeat that was answered, or a little earlier."""
-        return self.model.sessions[session_id].until_ns - ttl_ms * NS_PER_MS
+        self.spared.setdefault(key, []).append(span := Span(why, self.now_ns(), until_ns))
+        return span
 
     # -- the store --------------------------------------------------------------------------------------------
 
@@ -170,14 +170,12 @@ class Oracle:
         self.checks += 1
         begun_ns = self.now_ns() if asked_ns is None else asked_ns
         for span in self.spared.get(key, ()):
-            if span.since_ns <= begun_ns and (span.until_ns is None or begun_ns < span.until_ns):
+            if span.since_ns <= begun_ns < span.until_ns:
                 self.fail(f"I1: {key} was removed under token {token}, by a cleanup that began while {span.why}")
         removal = Removal(key, bearing, token, self.now_ns())
         self.removals.append(removal)
         if key in self.foreign:
             self.fail(f"I1: {key}, which no resource names, was removed under token {token}")
-        if key in self.kept:
-            self.fail(f"I14: {key}, which was kept, was removed under token {token}")
         for lease in self.model.denied(key):
             self.fail(f"I12: {key} was removed, though the holder of {lease.lease_id} was denied a renewal")
         if earlier := self.order.waiting_for(key):
@@ -195,11 +193,6 @@ class Oracle:
             f"(token {lease.token}) was acknowledged and had {left_ms:.3f} ms left"
         )
 
-    def orphans(self, keys: list[str]) -> list[str]:
-        """Of the keys still in the store at the end, those that should have been reclaimed (I4)."""
-        self.checks += 1
-        return [key for key in keys if key not in self.foreign | self.kept | self.maybe_kept]
-
     def late_ms(self) -> list[float]:
         """Return the delay from last expiry to removal, for the objects whose leases all expired."""
         late: list[float] = []
@@ -211,18 +204,38 @@ class Oracle:
 
     # -- the cluster, from outside ----------------------------------------------------------------------------
 
-    def created(self, lease_id: str) -> None:
-        """An applied entry created a lease."""
-        request_id = self._attempts[lease_id]
+    def created(self, request_id: str, lease_id: str, *, is_timer: bool = False) -> None:
+        """An applied entry created a lease. That of a ticket has no request id."""
         self.checks += 1
-        self._created_ids.add(lease_id)
-        if lease_id in self._not_applied:
-            self.fail(
-                f"I11: lease {lease_id} was made, after its request had failed with {self._not_applied[lease_id]}"
-            )
-        first = self._created.setdefault(request_id, lease_id)
-        if first != lease_id:
+        if is_timer:
+            self.timers.add(lease_id)
+        if request_id and not self._attempts[request_id]:
+            self.fail(f"I11: lease {lease_id} was made, after its request had failed")
+        if request_id and (first := self._created.setdefault(request_id, lease_id)) != lease_id:
             self.fail(f"I6: request {request_id} made two leases, {first} and {lease_id}")
+
+    def expired(self, lease_id: str, holder: str) -> None:
+        """An applied entry let a lease expire."""
+        self.told_ended(lease_id, "by its event")
+        if lease_id not in self.timers:
+            self._silent.add(holder)
+
+    def counted_as_cut_off(self, holder: str) -> None:
+        """The brakes count this holder among those that may be cut off."""
+        if holder not in self._silent:
+            self.fail(f"I4: {holder} counts towards the brake, although only its timers have expired")
+
+    def began_again(self, lost_tokens: Container[int]) -> None:
+        """The cluster was restored. It lacks these leases, and may lack any recent request, session, denial or hold."""
+        for lease in self.model.by_lease.values():
+            lease.lifetime.denied = False
+            if lease.token in lost_tokens:
+                lease.release(self.now_ns())
+        for session in self.model.sessions.values():
+            session.until_ns = 0
+        for each in (self.spared, self._answers, self._created, self._digests, self._stamps):
+            each.clear()
+        self._least_lead_ns = None
 
     def applied(self, node: str, index: int, digest: int) -> None:
         """A node's state after an entry."""

@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.state import State
 FOUNDER = MemberRecord(
     "n9", "127.0.0.1:1009", "127.0.0.1:2009", "127.0.0.1:9", "", "disk-n9", LEVEL_NEWEST, "127.0.0.1:3009"
 )
-STEP_MS = 1_000
+STEP_MS, STEPS_MAX = 1_000, 20
 PAGE = 1_000
 
 
@@ -63,7 +63,7 @@ class RestoreCheck:
     def _pass(self, span_ms: int, when: str) -> None:
         end_ms = self._at_ms + span_ms
         while self._at_ms < end_ms:
-            self._at_ms = min(self._at_ms + STEP_MS, end_ms)
+            self._at_ms = min(self._at_ms + max(STEP_MS, span_ms // STEPS_MAX), end_ms)
             self._write()
             ready = self._machine.ready(1)
             if ready:

@@ -1,131 +1,120 @@
-"""Carries clients' calls to the nodes' gateways and back, over a network that delays and loses messages.
+"""Tells the oracle what clients send, and what the nodes answer.
 
-A lost answer is distinguished from an error.
+An answer counts when a node gives it, whether or not it arrives. A client gives a lease up when it sends the release.
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
-from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.world import Process, World
-from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.gateway import Consistency, ReadView
-from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import ClientOperation
-from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.machine.validation import check_operation
+from grpc import aio
 
-CALL_S = 1.5
-"""The timeout that a client gives a node."""
-PATIENCE_S = 2.0
-"""How long it waits for the answer."""
+from garbagetruck.chaos.simulator.oracle import Oracle
+from garbagetruck.client import errors
+from garbagetruck.client.connection.failures import error_of_call, error_of_status, may_have_effect
+from garbagetruck.cluster.api.lease import item_request_id
+from garbagetruck.cluster.machine.model import REFUSED_HOLD
+from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2
 
-Build = Callable[[SimulatedNode], tuple[ClientOperation, ...]]
-"""Builds a call's operations as the API does: with fresh ids, derived targets, and the cluster time of entry."""
-RpcResult = tuple[tuple[Outcome, ...], str]
+ENDED = (errors.LeaseEnded, errors.LeaseNotFound, errors.SessionEnded, errors.SessionNotFound)
+DENIED = (errors.PermissionDenied, errors.Unauthenticated)
 
 
-@dataclass(frozen=True, slots=True)
-class RpcReply:
-    """What came back of a call: outcomes, or why none did."""
+class Witness:
+    """Sees the unary calls of all clients."""
 
-    outcomes: tuple[Outcome, ...]
-    error: str
-    sent_ns: int
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+
+    def sent(self, request: Any) -> Callable[[Any], None]:
+        """A client sends a request now. Returns what takes the node's response, or its error."""
+        oracle, sent_ns = self._oracle, self._oracle.now_ns()
+        for request_id in _acquires(request):
+            oracle.attempted(request_id)
+        match request:
+            case lease_pb2.RenewRequest() | lease_pb2.BatchRenewRequest():
+                oracle.timers.difference_update(_leases(request))
+            case lease_pb2.ReleaseRequest():
+                oracle.releasing(request.lease_id)
+            case lease_pb2.BatchReleaseRequest():
+                for each in (*request.lease_ids, *request.acquire_request_ids):
+                    oracle.releasing(each)
+            case session_pb2.CloseSessionRequest():
+                oracle.closing(request.session_id)
+            case resource_pb2.ForgetRequest() if request.force:
+                oracle.releasing_all(request.resource)
+            case resource_pb2.UnholdRequest() if request.hold_id == REFUSED_HOLD:
+                oracle.releasing_all(request.resource)
+        return lambda answer: (self._failed if isinstance(answer, aio.AioRpcError) else self._answered)(
+            request, answer, sent_ns
+        )
+
+    def _failed(self, request: Any, failure: aio.AioRpcError, _sent_ns: int) -> None:
+        error = error_of_call(failure)
+        for request_id in () if may_have_effect(failure) else _acquires(request):
+            self._oracle.not_applied(request_id, error.reason)
+        if isinstance(request, lease_pb2.RenewRequest):
+            self._not_renewed(request.lease_id, error)
+        elif isinstance(request, lease_pb2.GetLeaseRequest) and isinstance(error, ENDED):
+            self._oracle.told_ended(request.lease_id, "read as unknown")
+        elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, ENDED):
+            self._oracle.session_told_ended(request.session_id, error.reason)
+        elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, DENIED):
+            self._oracle.session_denied(request.session_id)
+
+    def _answered(self, request: Any, response: Any, sent_ns: int) -> None:
+        oracle = self._oracle
+        match response:
+            case lease_pb2.AcquireResponse():
+                self._granted(request.request_id, response.lease, sent_ns)
+            case lease_pb2.BatchAcquireResponse():
+                for request_id, result in zip(_acquires(request), response.results, strict=True):
+                    self._item_answered(request_id, result, sent_ns)
+            case lease_pb2.RenewResponse():
+                oracle.renewed(request.lease_id, sent_ns, response.remaining_ms)
+            case lease_pb2.BatchRenewResponse():
+                for lease_id, remaining_ms in zip(request.lease_ids, response.remaining_ms, strict=True):
+                    oracle.renewed(lease_id, sent_ns, remaining_ms)
+                for each in response.errors:
+                    self._not_renewed(request.lease_ids[each.index], error_of_status(each.status))
+            case lease_pb2.GetLeaseResponse() if response.lease.state != lease_pb2.LEASE_STATE_ACTIVE:
+                oracle.told_ended(request.lease_id, f"read as ended at {response.header.node_id}")
+            case session_pb2.OpenSessionResponse():
+                oracle.session_renewed(response.session.id, sent_ns, response.session.remaining_ms)
+            case session_pb2.RenewSessionResponse():
+                oracle.session_renewed(request.session_id, sent_ns, response.remaining_ms)
+            case _:
+                pass
+
+    def _item_answered(self, request_id: str, result: lease_pb2.AcquireResult, sent_ns: int) -> None:
+        if result.HasField("lease"):
+            self._granted(request_id, result.lease, sent_ns)
+        elif isinstance(error := error_of_status(result.error), errors.Refused):
+            self._oracle.not_applied(request_id, error.reason)
+
+    def _granted(self, request_id: str, lease: lease_pb2.Lease, sent_ns: int) -> None:
+        self._oracle.acquired(
+            request_id=request_id,
+            lease_id=lease.id,
+            key=lease.resource,
+            token=lease.fencing_token,
+            sent_ns=sent_ns,
+            remaining_ms=lease.remaining_ms if lease.state == lease_pb2.LEASE_STATE_ACTIVE else 0,
+            session_id=lease.session_id,
+        )
+
+    def _not_renewed(self, lease_id: str, error: errors.GarbageTruckError) -> None:
+        if isinstance(error, ENDED):
+            self._oracle.told_ended(lease_id, error.reason)
+        elif isinstance(error, DENIED):
+            self._oracle.denied(lease_id)
 
 
-UNHEARD_OF, CLEANED = "unknown", "cleaned"
-"""Results of a read, in addition to the real states."""
-UNKNOWN = "OutcomeUnknown"
-"""The one error after which the operation may or may not be applied."""
+def _acquires(request: Any) -> list[str]:
+    """The request id of each acquire in a request."""
+    if isinstance(request, lease_pb2.BatchAcquireRequest):
+        return [each.request_id or item_request_id(request.request_id, at) for at, each in enumerate(request.items)]
+    return [request.request_id] if isinstance(request, lease_pb2.AcquireRequest) else []
 
 
-class Port:
-    """The clients' access to the nodes."""
-
-    def __init__(self, world: World, network: Network, hosts: Mapping[str, Host]) -> None:
-        self.world = world
-        self.network = network
-        self.hosts = hosts
-        self.unanswered = 0
-        """Calls whose outcome their caller never learned."""
-
-    async def call(self, client: Process, name: str, build: Build) -> RpcReply:
-        """Submit at a node the operations that `build` makes there."""
-        return await self._send(client, name, lambda node: self._submit(node, build(node)))
-
-    async def read_lease(self, client: Process, name: str, lease_id: str) -> str:
-        """The state of a lease by a linearizable read, "unknown" for no such lease; empty when it could not be had."""
-
-        def state_in(view: ReadView) -> str:
-            lease = view.machine.lease(lease_id, view.clock_ms)
-            return UNHEARD_OF if lease is None else lease.state.value
-
-        return await self._read(client, name, state_in)
-
-    async def read_resource(self, client: Process, name: str, namespace: str, resource: str) -> str:
-        """As `read_lease`, of a resource."""
-
-        def state_in(view: ReadView) -> str:
-            found = view.machine.resource(namespace, resource)
-            if found is None:
-                return UNHEARD_OF
-            return found.state.value if isinstance(found, Resource) else CLEANED
-
-        return await self._read(client, name, state_in)
-
-    async def _read(self, client: Process, name: str, state_in: Callable[[ReadView], str]) -> str:
-        states: list[str] = []
-
-        async def read(node: SimulatedNode) -> RpcResult:
-            try:
-                view = await node.gateway.read(Consistency.LINEARIZABLE, timeout_s=CALL_S)
-            except OperatingError as error:
-                return (), type(error).__name__
-            states.append(state_in(view))
-            return (), ""
-
-        reply = await self._send(client, name, read)
-        return states[0] if states and not reply.error else ""
-
-    async def _submit(self, node: SimulatedNode, operations: tuple[ClientOperation, ...]) -> RpcResult:
-        for operation in operations:
-            refused = check_operation(operation, node.machine.bounds)
-            if refused is not None:
-                return (refused,), ""
-        try:
-            return tuple(await node.gateway.submit(operations, timeout_s=CALL_S)), ""
-        except OperatingError as error:
-            return (), type(error).__name__
-
-    async def _send(
-        self, client: Process, name: str, serve: Callable[[SimulatedNode], Awaitable[RpcResult]]
-    ) -> RpcReply:
-        sent_ns = self.world.now_ns
-        host = self.hosts[name]
-        node = node_of(host)
-        answered: asyncio.Future[RpcResult] = asyncio.get_running_loop().create_future()
-
-        def resolve(answer: RpcResult) -> None:
-            if not answered.done():
-                answered.set_result(answer)
-
-        async def work(node: SimulatedNode) -> None:
-            answer = await serve(node) if node.is_listening else ((), "NoLeader")
-            self.network.send(name, client, lambda: client.loop.call_soon(resolve, answer))
-
-        if node is not None:
-            self.network.send(client.name, node.process, lambda: node.process.loop.start(work(node)))
-        elif not host.station.is_dark:
-            client.post(NS_PER_MS, lambda: client.loop.call_soon(resolve, ((), "NoLeader")))
-        try:
-            async with asyncio.timeout(PATIENCE_S):
-                outcomes, error = await answered
-        except TimeoutError:
-            self.unanswered += 1
-            return RpcReply((), UNKNOWN, sent_ns)
-        return RpcReply(outcomes, error, sent_ns)
+def _leases(request: lease_pb2.RenewRequest | lease_pb2.BatchRenewRequest) -> Sequence[str]:
+    return [request.lease_id] if isinstance(request, lease_pb2.RenewRequest) else request.lease_ids

@@ -24,7 +24,7 @@ SEGMENT_BYTES = 64 * 1024
 SNAPSHOT_ENTRIES = (24, 120, 100_000)
 TUNING = Tuning(digest_after_entries=EVERY_ENTRIES, observe_timeout_ms=1_000, rest_ms=50, history_gap_wait_s=3.0)
 CLEANUP = CleanupSection(
-    slots=4,
+    slots=8,  # one of two handlers gets half of them
     attempt_timeout_ms=1_500,
     breaker_failures=2,
     breaker_window_ms=5_000,

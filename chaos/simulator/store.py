@@ -7,19 +7,18 @@ reported to the oracle.
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import ClassVar
 
 from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
+from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.world import Process, World
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
     CleanupResult,
     Handler,
-    InvalidParametersError,
     Keep,
     NotYet,
     ObservationError,
@@ -50,7 +49,7 @@ class ObjectStore:
         self.under_way = 0
         """The handlers' requests that are still in flight."""
         self.on_asked: Callable[[], None] = lambda: None
-        """Called when a handler asks for something, whether that arrives or not."""
+        """Called when a cleanup asks for something, whether that arrives or not."""
         self.fenced = 0
         """Deletes and writes that were refused for their token."""
 
@@ -88,21 +87,12 @@ class ObjectStore:
 class StoreHandler(Handler):
     """Deletes one key over the network. A request may take effect after its attempt was given up."""
 
-    scheme: ClassVar[str] = STORE
-
-    def __init__(self, *, world: World, network: Network, process: Process, store: ObjectStore) -> None:
+    def __init__(self, *, name: str, world: World, network: Network, process: Process, store: ObjectStore) -> None:
         self._world = world
         self._network = network
         self._process = process
         self._store = store
-        self._random = world.random(f"handler-{process.name}-{world.now_ns}")
-
-    @override
-    def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        key = parameters.get("path", "")
-        if set(parameters) != {"path"} or not key:
-            raise InvalidParametersError("path", "is missing", "name the object's key")
-        return f"{STORE}:/{key}"
+        self._random = world.random(f"handler-{name}-{process.name}-{world.now_ns}")
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
@@ -160,7 +150,6 @@ class StoreHandler(Handler):
         if self._network.passes(self._process.name, STORE):
             store.under_way += 1
             self._world.after(int(delay_ms * NS_PER_MS), arrive)
-        store.on_asked()
         try:
             async with asyncio.timeout(CALL_S_MAX):
                 answer = await answered
@@ -187,16 +176,13 @@ COMMITS_WITHIN_NS = 500 * NS_PER_MS
 
 
 class Outage:
-    """`applied` and `term` return the highest reported index and term. `tried` counts the failed attempts."""
+    """`log` returns the oracle of the present log. `tried` counts the failed attempts."""
 
-    def __init__(
-        self, world: World, network: Network, store: ObjectStore, applied: Callable[[], int], term: Callable[[], int]
-    ) -> None:
+    def __init__(self, world: World, network: Network, store: ObjectStore, log: Callable[[], RaftOracle]) -> None:
         self._world = world
         self._network = network
         self._store = store
-        self._applied = applied
-        self._term = term
+        self._log = log
         self._term_before = 0
         self._chance = world.random("outage")
         self._seen = (0, 0)
@@ -209,13 +195,13 @@ class Outage:
     def _begin(self) -> None:
         last_ms = self._chance.randint(*LASTS_MS)
         self._world.note(f"the store is down for {last_ms} ms")
-        self._term_before = self._term()
+        self._term_before = self._log().term_max
         self._network.apart.add(STORE)
         self._store.on_asked = self._asked
         self._world.after(last_ms * NS_PER_MS, lambda: self._end(last_ms))
 
     def _asked(self) -> None:
-        now_ns, applied = self._world.now_ns, self._applied()
+        now_ns, applied = self._world.now_ns, self._log().applied_max
         if applied != self._seen[0]:
             self._seen = (applied, now_ns)
         self.tried += now_ns - self._seen[1] < COMMITS_WITHIN_NS
@@ -224,7 +210,7 @@ class Outage:
         self._world.note(f"the store is back, and was tried {self.tried} times")
         self._network.apart.discard(STORE)
         self._store.on_asked = lambda: None
-        leaders = self._term() - self._term_before
+        leaders = abs(self._log().term_max - self._term_before)
         most = FIRST_ATTEMPTS_MAX + leaders * ATTEMPTS_OF_A_LEADER_MAX + last_ms * NS_PER_MS // NS_PER_S
         if self.tried > most:
             self._world.fail(

@@ -1,11 +1,10 @@
-"""The simulated worlds, by the names that `--world` takes."""
+"""The simulated worlds, by the names that `--world` takes. `cluster` and `programs` are the same."""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
-from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
 from garbagetruck.chaos.simulator.raft.simulation import simulate_raft
 from garbagetruck.chaos.simulator.result import Result
 from garbagetruck.chaos.simulator.simulation import simulate
@@ -13,7 +12,7 @@ from garbagetruck.chaos.simulator.simulation import simulate
 WORLDS: Mapping[str, Callable[[int, Sequence[str]], Result]] = {
     "cluster": simulate,
     "raft": simulate_raft,
-    "programs": simulate_programs,
+    "programs": simulate,
 }
 
 

@@ -70,7 +70,7 @@ class SimulatedWorld(StrEnum):
         [
             "garbagetruck chaos simulate --seeds 100",
             "garbagetruck chaos simulate --world raft --seeds 1000 --start 5000 --jobs 4 -o json",
-            "garbagetruck chaos simulate --world programs --seeds 1 --start 17",
+            "garbagetruck chaos simulate --seeds 1 --start 17",
         ]
     ),
 )
@@ -80,7 +80,9 @@ def simulate(
     jobs: Annotated[int, typer.Option(min=1, help="How many processes share them.")] = 1,
     world: Annotated[
         SimulatedWorld,
-        typer.Option(help="Whole clusters with their clients, the log alone, or programs on the Python client."),
+        typer.Option(
+            help="`cluster` or `programs`: clusters with programs on the Python client. `raft`: the log alone."
+        ),
     ] = SimulatedWorld.CLUSTER,
     output: Output = Shape.TABLE,
 ) -> None:

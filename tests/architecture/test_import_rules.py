@@ -48,11 +48,6 @@ MACHINE_MAY_IMPORT = frozenset(
     }
 )
 
-CYCLES_ALLOWED = {
-    # For types only: a simulated host starts and ends its node, and the node reports to its host.
-    "garbagetruck.chaos.simulator.raft.node": {"garbagetruck.chaos.simulator.raft.host"},
-}
-
 
 @cache
 def import_graph() -> grimp.ImportGraph:
@@ -101,10 +96,7 @@ def test_machine_imports_only_pure_project_code() -> None:
 def test_imports_have_no_cycle():
     """Imports inside functions and for type checkers count, too."""
     graph = import_graph()
-    imports = {
-        module: graph.find_modules_directly_imported_by(module) - CYCLES_ALLOWED.get(module, set())
-        for module in graph.modules
-    }
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     try:
         TopologicalSorter(imports).prepare()
     except CycleError as error:

@@ -1,4 +1,4 @@
 """The seeds that every run of the tests simulates, for each world."""
 
-SEEDS = {"cluster": range(1, 5), "raft": range(1, 7), "programs": (1, 2, 3, 121)}
-"""In the first three runs of programs workers delete. In the last the nodes do, and the cluster is restored."""
+SEEDS = {"cluster": (1, 4, 7, 13), "raft": range(1, 7)}
+"""`test_seeds_cover_the_parts` says what those of the cluster must have between them."""

@@ -19,7 +19,7 @@ def test_passing_seed_exits_zero_and_writes_history(tmp_path: Path, capsys: pyte
 def test_violation_prints_seed_and_repeat_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Oracle, "created", lambda self, lease_id: self.fail("planted"))
+    monkeypatch.setattr(Oracle, "created", lambda self, *_, **__: self.fail("planted"))
     assert main(["--seeds", "2", "--start", "5", "--faults", "kill"]) == EXIT_VIOLATED
     out = capsys.readouterr().out
     assert "seed 5 violated" in out
@@ -33,5 +33,5 @@ def test_run_without_effective_fault_is_undecided(monkeypatch: pytest.MonkeyPatc
 
 
 def test_an_unknown_kind_of_fault_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"known are .*kill.*split"):
+    with pytest.raises(ValueError, match=r"known are .*kill.*split.*upload"):
         main(["--seeds", "1", "--faults", "cosmic-rays"])

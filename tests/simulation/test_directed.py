@@ -1,5 +1,6 @@
 """Runs that are steered towards one situation. Each holds for every seed, and runs seeds until it has met its case."""
 
+import re
 import statistics
 
 import pytest
@@ -7,6 +8,8 @@ import pytest
 from garbagetruck.chaos.mutants.stale_proposals import let_proposals_stray
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
+from garbagetruck.chaos.simulator import plan, simulation
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate
 from tests.simulation.seeds import SEEDS as PASSING
 
@@ -30,26 +33,45 @@ QUICK_MUTANTS = (
 @pytest.mark.parametrize("name", QUICK_MUTANTS)
 def test_a_mutant_is_caught(name):
     mutant = MUTANTS[name]
-    trial = simulated_trial(mutant, passing=PASSING[mutant.catcher.world])
+    trial = simulated_trial(mutant, passing=PASSING.get(mutant.catcher.world, ()))
     assert trial.fate is TrialOutcome.CAUGHT, trial.said
 
 
 def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
+    monkeypatch.setattr(plan, "SIZES", [plan.THREE])
+    monkeypatch.setattr(simulation, "QUIT_S", 8)
     strayed = let_proposals_stray(monkeypatch)
     for seed in SEEDS:
-        assert simulate(seed, ("stall",)).violations == (), seed
+        assert simulate(seed, ("stall", "stall_leader", "timer")).violations == (), seed
         if strayed:
             break
     assert strayed
 
 
+@pytest.mark.parametrize(
+    ("jobs", "ticket_ttls_s", "violation"),
+    [
+        (("temp", "take_over"), (8.0,), "has a ticket, and is called gone: .* lost in a restore"),
+        pytest.param(("temp",), (1.0,), "I4: tmp/.* should be gone", marks=pytest.mark.long),
+        pytest.param(("upload", "scratch"), (1.0,), "confirmed, and then deleted", marks=pytest.mark.long),
+    ],
+    ids=["lost ticket", "long ticket", "lost keep"],
+)
+def test_known_faults_of_restores_are_found_without_their_excuse(monkeypatch, jobs, ticket_ttls_s, violation):
+    monkeypatch.setattr(ApplicationOracle, "EXCUSES_RESTORES", False)
+    monkeypatch.setattr(plan, "SIZES", [plan.ONE])
+    monkeypatch.setattr(simulation, "TICKET_TTLS_S", ticket_ttls_s)
+    found = (each for seed in SEEDS for each in simulate(seed, ("restore", *jobs)).violations)
+    assert any(re.search(violation, each) for each in found)
+
+
 @pytest.mark.long
-def test_i4_orphans_are_reclaimed_promptly():
+def test_i4_orphans_are_reclaimed_promptly(tmp_path):
     late_ms = []
     for seed in SEEDS:
-        simulation = Simulation(seed, ("clock_rate",))
-        assert simulation.run().violations == (), seed
-        late_ms += simulation.oracle.late_ms()
+        run = Simulation(seed, ("clock_rate", "timer"), tmp_path / "grants")
+        assert run.run().violations == (), seed
+        late_ms += run.oracle.late_ms()
         if len(late_ms) >= 10:
             break
     assert len(late_ms) >= 10

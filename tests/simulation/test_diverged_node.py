@@ -4,7 +4,7 @@ import pytest
 from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.chaos.simulator import settings, simulation
+from garbagetruck.chaos.simulator import plan, settings, simulation
 from garbagetruck.chaos.simulator.faults import ClusterFaults
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
@@ -87,7 +87,7 @@ def spreading(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> Planted:
         if len({*planted.restored_wrong}) == 2:
             take_digest(self, applied)
 
-    monkeypatch.setattr(simulation, "THREE", simulation.FIVE)
+    monkeypatch.setattr(plan, "SIZES", [plan.FIVE])
     monkeypatch.setattr(settings, "SNAPSHOT_ENTRIES", (24,))
     monkeypatch.setattr(simulation, "ClusterFaults", TwoFallBehind)
     monkeypatch.setattr(DigestWatch, "on_applied", take_digest_once_it_has_spread)

@@ -27,7 +27,6 @@ class Rig:
             lease_id=lease_id,
             key="k",
             token=token,
-            first_sent_ns=self.now_ns - 10 * MS,
             sent_ns=self.now_ns - 10 * MS,
             remaining_ms=remaining_ms,
             session_id=session_id,
@@ -109,20 +108,18 @@ def test_session_renewal_protects_its_leases(rig: Rig) -> None:
 def test_removal_requested_outside_hold_is_allowed(rig: Rig) -> None:
     asked_ns = rig.now_ns
     rig.later(10)
-    rig.oracle.spare("k", "a hold was on it")
+    rig.oracle.spare("k", "a hold was on it", rig.now_ns + 10 * MS)
     rig.later(10)
     rig.oracle.removed("k", 1, 9, asked_ns)
-    rig.oracle.spare_no_more("k", "a hold was on it")
     rig.oracle.removed("k", 1, 9)
     assert not rig.violations
 
 
 def test_removal_requested_during_hold_is_violation(rig: Rig) -> None:
-    rig.oracle.spare("k", "a hold was on it")
+    rig.oracle.spare("k", "a hold was on it", rig.now_ns + 20 * MS)
     rig.later(10)
     asked_ns = rig.now_ns
     rig.later(10)
-    rig.oracle.spare_no_more("k", "a hold was on it")
     rig.oracle.removed("k", 1, 9, asked_ns)
     assert [violation[:2] for violation in rig.violations] == ["I1"]
 
@@ -137,9 +134,11 @@ def _foreign(rig: Rig) -> None:
     rig.oracle.removed("f", 1, 9)
 
 
-def _kept(rig: Rig) -> None:
-    rig.oracle.kept.add("k")
-    rig.oracle.removed("k", 1, 9)
+def _timer_counts(rig: Rig) -> None:
+    for holder, is_timer in (("renews", False), ("leaves a timer", True)):
+        rig.oracle.created("", holder, is_timer=is_timer)
+        rig.oracle.expired(holder, holder)
+        rig.oracle.counted_as_cut_off(holder)
 
 
 def _session_too_early(rig: Rig) -> None:
@@ -170,27 +169,25 @@ def _tokens_back(rig: Rig) -> None:
 
 def _two_answers(rig: Rig) -> None:
     rig.lease("l1", token=5)
-    rig.oracle.acquired(
-        request_id="request-l1", lease_id="l2", key="k", token=6, first_sent_ns=0, sent_ns=0, remaining_ms=1
-    )
+    rig.oracle.acquired(request_id="request-l1", lease_id="l2", key="k", token=6, sent_ns=0, remaining_ms=1)
 
 
 def _two_effects(rig: Rig) -> None:
     for lease_id in ("l1", "l2"):
-        rig.oracle.attempted("r", lease_id)
-        rig.oracle.created(lease_id)
+        rig.oracle.attempted("r")
+        rig.oracle.created("r", lease_id)
 
 
 def _late_effect(rig: Rig) -> None:
-    rig.oracle.attempted("r", "l1")
-    rig.oracle.not_applied("l1", "NotSealed")
-    rig.oracle.created("l1")
+    rig.oracle.attempted("r")
+    rig.oracle.not_applied("r", "NotSealed")
+    rig.oracle.created("r", "l1")
 
 
 def _early_effect(rig: Rig) -> None:
-    rig.oracle.attempted("r", "l1")
-    rig.oracle.created("l1")
-    rig.oracle.not_applied("l1", "NotSealed")
+    rig.oracle.attempted("r")
+    rig.oracle.created("r", "l1")
+    rig.oracle.not_applied("r", "NotSealed")
 
 
 def _fast(rig: Rig) -> None:
@@ -206,7 +203,7 @@ def _runs_alone(rig: Rig) -> None:
 
 BREACHES: dict[str, tuple[str, Callable[[Rig], None]]] = {
     "a foreign target is removed": ("I1", _foreign),
-    "a kept target is removed": ("I14", _kept),
+    "a timer counts towards the brake": ("I4", _timer_counts),
     "what is held is removed": ("I1", _spared),
     "a lease is said to be over too early": ("I7", _lease_too_early),
     "a session is said to be over too early": ("I7", _session_too_early),
@@ -237,11 +234,28 @@ def test_clock_may_stop_without_majority(rig: Rig) -> None:
     assert not rig.violations
 
 
-def test_i4_foreign_and_kept_keys_are_not_orphans(rig: Rig) -> None:
-    rig.oracle.foreign.add("f")
-    rig.oracle.kept.add("a")
-    rig.oracle.maybe_kept.add("b")
-    assert rig.oracle.orphans(["a", "b", "c", "f"]) == ["c"]
+def test_i11_another_attempt_may_make_the_lease(rig: Rig) -> None:
+    rig.oracle.attempted("r")
+    rig.oracle.attempted("r")
+    rig.oracle.not_applied("r", "NotSealed")
+    rig.oracle.created("r", "l1")
+    assert not rig.violations
+
+
+@pytest.mark.parametrize("named", ["l1", "request-l1"])
+def test_release_may_overtake_its_acquire(rig: Rig, named: str) -> None:
+    rig.oracle.releasing(named)
+    rig.lease()
+    rig.oracle.removed("k", 5, 9)
+    assert not rig.violations
+
+
+@pytest.mark.parametrize(("lost_tokens", "found"), [(range(5, 9), []), (range(6, 9), ["I1"])])
+def test_restore_voids_only_the_leases_that_it_lost(rig, lost_tokens, found):
+    rig.lease()
+    rig.oracle.began_again(lost_tokens)
+    rig.oracle.removed("k", 5, 9)
+    assert [violation[:2] for violation in rig.violations] == found
 
 
 @pytest.mark.parametrize(("denied_ms", "renewed", "found"), [(89, False, ["I12"]), (90, False, []), (1, True, [])])

@@ -1,12 +1,12 @@
-"""The simulator of programs: its rules, and that a run counts only if a fault bit."""
+"""The rules by which programs are judged, and that a run counts only if a fault bit."""
 
 import pytest
 
-from garbagetruck.chaos.simulator.programs import simulation
+from garbagetruck.chaos.simulator import plan, simulation
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent, Ticket
-from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
 from garbagetruck.chaos.simulator.result import RunOutcome
+from garbagetruck.chaos.simulator.world import World
 
 PHOTO = "album/photo"
 
@@ -137,12 +137,20 @@ def test_leftovers_named_by_status_are_allowed(oracle):
 
 def test_run_without_effective_fault_is_undecided(monkeypatch):
     monkeypatch.setattr(simulation, "QUIT_S", 3)
+    monkeypatch.setattr(plan, "SIZES", [plan.ONE])
     monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
-    result = simulate_programs(2, ("scratch", "outage"))
+    result = simulation.simulate(2, ("scratch", "crash"))
     assert " removed=0 " not in result.summary
     assert result.verdict is RunOutcome.UNDECIDED
 
 
-def test_an_unknown_kind_is_refused():
-    with pytest.raises(ValueError, match=r"known are outage.*upload"):
-        simulate_programs(1, ("cosmic-rays",))
+def test_every_released_name_of_a_fault_is_taken():
+    names = """kill kill_many power power_of_many power_at_start power_step power_of_slow power_in_election pause stall
+        stall_leader stall_main slow_disk slow_disks disk_error corrupt cut one_way cut_pair split flap reset lossy slow
+        slow_link cut_client fleet denied no_store outage clock_rate wall_jump hand_over members storage no_depot imports
+        custodian lists keeps restarts cut_node cut_off crash close revoke refuse cancel disk_alarm memory_alarm rate
+        leases_quota sessions_quota other_store reload reconfigure second_name move restore workers scratch rerun reuse
+        preview upload duplicate photo view folder erase retract record adopt cache temp use take_over"""
+    for name in names.split():
+        drawn = plan.draw_plan(World(1), [name])
+        assert {*plan.ALIASES.get(name, [name])} <= {*drawn.faults, *drawn.jobs, *drawn.parts}

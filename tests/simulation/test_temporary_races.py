@@ -5,12 +5,14 @@ from functools import partial
 
 import pytest
 
-from garbagetruck.chaos.simulator.programs import episodes, operator, program, simulation
+from garbagetruck.chaos.simulator import plan, simulation
+from garbagetruck.chaos.simulator.programs import episodes, operator, program
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
 from garbagetruck.chaos.simulator.programs.jobs import JOBS
-from garbagetruck.chaos.simulator.programs.simulation import ProgramSimulation, simulate_programs
 from garbagetruck.chaos.simulator.programs.stores import BUCKET, PlacedHandler
+from garbagetruck.chaos.simulator.simulation import Simulation, simulate
 from garbagetruck.client import GarbageTruckError, Unavailable
+from garbagetruck.client.session.stream import Stream
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
 from garbagetruck.cluster.machine.model import Bounds
@@ -20,7 +22,7 @@ from garbagetruck.cluster.machine.model import Bounds
 def outcome_of(monkeypatch):
     """Run a job, and return what it returns or raises."""
 
-    def run(job, fault="slow"):
+    def run(job, fault="crash"):
         outcomes = []
 
         async def once(running):
@@ -30,15 +32,15 @@ def outcome_of(monkeypatch):
                 outcomes.append(error)
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(simulation, "THREE", simulation.ONE)
+        monkeypatch.setattr(plan, "SIZES", [plan.ONE])
         monkeypatch.setattr(simulation, "QUIT_S", 3)
         monkeypatch.setattr(simulation, "PROGRAMS", ("p3",))
         monkeypatch.setattr(program, "WORKERS", 1)
         monkeypatch.setattr(program, "TIMEOUTS_S", (5.0,))
         monkeypatch.setattr(ProgramFaults, "start", lambda self: None)
-        monkeypatch.setattr(ProgramSimulation, "_settle", lambda self: self._wait(lambda: outcomes))
+        monkeypatch.setattr(Simulation, "_settle", lambda self: self._ending.wait(lambda: outcomes))
         monkeypatch.setitem(JOBS, "temp", once)
-        assert simulate_programs(1, ("temp", fault)).violations == ()
+        assert simulate(1, ("temp", fault)).violations == ()
         return outcomes[0]
 
     return run
@@ -68,7 +70,7 @@ def test_i15_use_leases_what_is_made_while_the_bucket_is_asked(outcome_of, monke
 def test_a_block_hands_over_after_its_ticket_is_forgotten(outcome_of, monkeypatch, is_confined):
     async def job(running):
         truck = running.truck
-        sender = program.connect(running.process, running.endpoints, grant="operator")
+        sender = running.as_operator()
         async with sender, sender.temp_file(BUCKET) as made:
             ticket = await made.hand_over("1s")
         async with truck.take_over(ticket) as held:
@@ -86,7 +88,8 @@ def test_a_block_hands_over_after_its_ticket_is_forgotten(outcome_of, monkeypatc
 
 def test_i15_use_waits_for_a_maker_that_a_restore_has_lost(outcome_of, monkeypatch):
     async def job(running):
-        await asyncio.sleep(0.5)
+        while not running.application.stores.network.apart:  # noqa: ASYNC110 - the storage is lost first
+            await asyncio.sleep(0.1)
         async with running.truck.temp_file(BUCKET, ttl="1m") as made:
             running.write(made.key, made.lease)
             while not running.oracle.lost_tokens:  # noqa: ASYNC110 - the operator decides
@@ -97,8 +100,8 @@ def test_i15_use_waits_for_a_maker_that_a_restore_has_lost(outcome_of, monkeypat
             async with running.truck.use(made) as held:
                 return held.lease.resource == made.lease.resource
 
+    monkeypatch.setattr(Stream, "_may_open", lambda self: False)  # its end would hurry the next heartbeat
     monkeypatch.setattr(episodes, "BETWEEN_S", (0.1, 0.1))
-    monkeypatch.setattr(episodes, "TTL_S", 0.1)
     monkeypatch.setattr(episodes, "LAG_S", (1.0, 1.0))
     monkeypatch.setattr(episodes, "DOWN_S", (0.2, 0.2))
     monkeypatch.setattr(episodes, "RETURN_S", 10.0)

@@ -6,8 +6,7 @@ import pytest
 
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
-from garbagetruck.chaos.simulator.programs.simulation import simulate_programs
-from garbagetruck.chaos.simulator.result import RunOutcome
+from garbagetruck.chaos.simulator.simulation import simulate
 from garbagetruck.chaos.worker_steps import Mishap, Step
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 
@@ -15,17 +14,11 @@ KINDS = ("workers", "scratch", "rerun", "slow")
 SEEDS = range(1, 41)
 
 
-def test_i1_i4_i5_i13_hold_under_worker_faults():
-    result = simulate_programs(1, KINDS)
-    assert (result.verdict, result.violations) == (RunOutcome.PASSED, ())
-    assert sum(" at the step " in line for line in result.history) >= 3
-
-
 @pytest.mark.long
 def test_seeds_cover_every_fault_at_every_step():
     missing = {"leader_killed_too", *(f"{mishap}_{step}" for mishap, step in itertools.product(Mishap, Step))}
     for seed in SEEDS:
-        result = simulate_programs(seed, KINDS)
+        result = simulate(seed, KINDS)
         assert result.violations == (), seed
         if not (missing := {each for each in missing if f"'{each}'" not in result.summary}):
             break
@@ -34,7 +27,7 @@ def test_seeds_cover_every_fault_at_every_step():
 
 @pytest.mark.long
 def test_a_seed_with_workers_repeats():
-    assert simulate_programs(2, KINDS).history == simulate_programs(2, KINDS).history
+    assert simulate(2, KINDS).history == simulate(2, KINDS).history
 
 
 @pytest.mark.long
@@ -47,5 +40,5 @@ def test_a_mutant_of_workers_is_caught(name):
 @pytest.mark.long
 def test_attempt_lost_before_begin_is_violation(monkeypatch):
     monkeypatch.setattr(Assignment, "_not_started", lambda self: OSError("it counts"))
-    violations = (each for seed in SEEDS for each in simulate_programs(seed, KINDS).violations)
+    violations = (each for seed in SEEDS for each in simulate(seed, KINDS).violations)
     assert "lost an attempt that no worker began" in next(violations)

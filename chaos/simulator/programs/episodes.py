@@ -1,37 +1,39 @@
 """Faults that last through several steps of the operator: alarms and quotas, changes of handlers, and a restore.
 
-One follows the other, while the faults of `faults.py` go on beside them.
+Those of one lane follow each other. The lanes run side by side, and beside all other faults.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
 from garbagetruck.base.units import MIB
-from garbagetruck.chaos.simulator.addresses import new_member
 from garbagetruck.chaos.simulator.nodes import leads, node_of
 from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, ProgramFaults
-from garbagetruck.chaos.simulator.programs.operator import Operator
+from garbagetruck.chaos.simulator.programs.operator import Operator, insist
 from garbagetruck.chaos.simulator.programs.program import RETURN_S, TTL_S, Application, Program, connect
-from garbagetruck.chaos.simulator.programs.restore import Backup
+from garbagetruck.chaos.simulator.programs.restore import Disaster
 from garbagetruck.chaos.simulator.programs.stores import NONE, OTHER
 from garbagetruck.chaos.simulator.raft.host import Host
+from garbagetruck.chaos.simulator.remote_storage import REMOTE_STORAGE
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.client import GarbageTruckError, Limits, Refused, Truck
 
-PRESSURES = ("disk_alarm", "memory_alarm", "leases_quota", "sessions_quota", "rate")
-OF_STORES = ("other_store", "no_store", "reload", "reconfigure", "second_name", "move")
+ALARMS, QUOTAS = ("disk_alarm", "memory_alarm"), ("leases_quota", "sessions_quota", "rate")
+PRESSURES = (*ALARMS, *QUOTAS)
+OF_STORES = ("other_store", "no_store", "reload", "reconfigure", "no_handler", "second_name", "move")
 RESTORE = "restore"
 EPISODES = (*PRESSURES, *OF_STORES, RESTORE)
+LANES = (ALARMS, QUOTAS, (*OF_STORES, *(RESTORE,) * len(OF_STORES)))
+"""A restore is as likely as any change of the handlers."""
 
 SILENT_S = (1.1 * TTL_S, 1.4 * TTL_S)
 """How long a program is cut off under an alarm or quota: its session expires, and the long grace does not."""
 FULL_DISK_BYTES = 64 * MIB
 FULL, AMPLE = 1, 100_000
-RECORDED_S = 3.0
-"""The log has a store after its handler is used, and all nodes have been up and connected for so long."""
+LIMITS = ("leases_max", "leases_per_holder_max", "sessions_max")
 LAG_S, DOWN_S = (0.5, 6.0), (0.2, 1.5 * TTL_S)
 """How much a backup lacks, and how long the restore takes."""
 LOOK_S = 0.1
@@ -49,35 +51,34 @@ class Episodes:
         transport: Transport,
         faults: ProgramFaults,
         operator: Operator,
-        backup: Backup,
+        disaster: Disaster,
         kinds: Collection[str],
     ) -> None:
         self._application, self._world, self._stores = application, application.world, application.stores
         self._transport, self._hosts = transport, transport.hosts
-        self._faults, self._operator, self._backup = faults, operator, backup
+        self._faults, self._operator, self._disaster = faults, operator, disaster
         self._kinds = {*kinds}
         self._chance = self._world.random("episodes")
-        self._is_recorded = False
         self.is_over = False
 
     async def run(self, truck: Truck) -> None:
         self._truck = truck
-        await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
-        while kind := self._draw():
-            if kind in OF_STORES:
-                await self._until_recorded()
-            self._world.note(f"episode {kind} begins")
-            self._application.bitten[kind] += await getattr(self, kind)()
-            self._world.note(f"episode {kind} ends")
-            await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
+        await asyncio.gather(*map(self._follow, LANES))
         self.is_over = True
 
-    def _draw(self) -> str | None:
-        """Each of the three sorts is as likely as the others."""
-        sorts = [[each for each in sort if each in self._kinds] for sort in (PRESSURES, OF_STORES, [RESTORE])]
-        if not any(sorts) or self._world.now_ns >= self._application.quit_ns:
-            return None
-        return self._chance.choice(self._chance.choice([each for each in sorts if each]))
+    async def _follow(self, lane: Sequence[str]) -> None:
+        await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
+        while (kinds := [each for each in lane if each in self._kinds]) and not self._has_quit():
+            if (kind := self._chance.choice(kinds)) in OF_STORES:
+                await _until(lambda: self._is_recorded() or self._has_quit())
+            if not self._has_quit():
+                self._world.note(f"episode {kind} begins")
+                self._application.bitten[kind] += await getattr(self, kind)()
+                self._world.note(f"episode {kind} ends")
+            await asyncio.sleep(0 if self._has_quit() else self._chance.uniform(*BETWEEN_S))
+
+    def _has_quit(self) -> bool:
+        return self._world.now_ns >= self._application.quit_ns
 
     # -- Alarms and quotas. Each bites if a program that resumes comes back under it, with a running block -------------
 
@@ -90,15 +91,15 @@ class Episodes:
             return await self._come_back()
 
     async def leases_quota(self) -> bool:
-        return await self._under_quota(self._chance.choice(("leases_max", "leases_per_holder_max")))
+        return await self._under_quota(self._chance.choice(LIMITS[:2]))
 
     async def sessions_quota(self) -> bool:
         return await self._under_quota("sessions_max")
 
     async def _under_quota(self, limit: str) -> bool:
-        await _insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: FULL})))
+        await insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: FULL})))
         has_bitten = await self._come_back()
-        await _insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: AMPLE})))
+        await insist(partial(self._truck.namespaces.set, limits=Limits(**{limit: AMPLE})))
         return has_bitten
 
     async def rate(self) -> bool:
@@ -151,13 +152,21 @@ class Episodes:
 
     async def reconfigure(self) -> bool:
         """The same, and the node crashes before it reloads."""
+        return await self._misconfigure(self._restart_host())
+
+    async def no_handler(self) -> bool:
+        """A node starts with a configuration that lacks the handler. It bites even if nobody can write."""
+        has_blocks = bool(self._application.oracle.blocks)
+        return await self._misconfigure(self._restart_host(), "") or has_blocks
+
+    def _restart_host(self) -> Host:
         if (host := self._choose_host()).is_up:
             self._world.after(0, host.kill)
             self._world.after(0, host.start)
-        return await self._misconfigure(host)
+        return host
 
-    async def _misconfigure(self, host: Host) -> bool:
-        with _changed(self._stores, "mistakes", {host.name: {STORE: OTHER}}):
+    async def _misconfigure(self, host: Host, place: str = OTHER) -> bool:
+        with _changed(self._stores, "mistakes", {host.name: {STORE: place}}):
             return await self._watch()
 
     async def second_name(self) -> bool:
@@ -171,9 +180,7 @@ class Episodes:
         """The store gets another address on purpose. The operator accepts that once all nodes have it."""
         self._stores.places[STORE] = f"moved-{self._world.now_ns}"
         has_bitten = await self._watch()
-        self._is_recorded = False
-        await self._until_recorded()
-        await _insist(partial(self._truck.cleanups.accept_stores, STORE))
+        await insist(partial(self._truck.cleanups.accept_stores, STORE), despite=Refused)
         return has_bitten
 
     def _choose_host(self) -> Host:
@@ -192,51 +199,33 @@ class Episodes:
                             await self._truck.transfer_leadership()
         return len(self._application.oracle.written) > written
 
-    async def _until_recorded(self) -> None:
+    def _is_recorded(self) -> bool:
         """Before that, the cluster cannot know which store is the application's."""
-        calm_s = 0.0
-        while not self._is_recorded:
-            await asyncio.sleep(LOOK_S)
-            is_whole = all(each.is_up for each in self._hosts) and not self._transport.network.conditions.cut
-            is_calm = is_whole and any(map(leads, self._hosts)) and self._application.oracle.written
-            calm_s = calm_s + LOOK_S if is_calm else 0
-            self._is_recorded = calm_s >= RECORDED_S
+        records = (node.machine.stores().get(STORE) for node in filter(None, map(node_of, filter(leads, self._hosts))))
+        return any(each and each.stores for each in records)
 
     # -- The restore. It bites if the backup lacks something that programs wrote ---------------------------------------
 
     async def restore(self) -> bool:
-        """Lose all disks some time after the backup, and restore as the manual says, but repeat no keeps."""
+        """Lose the storage, and a little later all disks. Restore as the manual says, but repeat no keeps."""
         self._kinds.remove(RESTORE)
+        disaster, apart, oracle = self._disaster, self._transport.network.apart, self._application.oracle
+        configured = disaster.applied_index
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
-        with _changed(self._backup, "stops_between_steps", to=True), suppress(TimeoutError):
-            async with asyncio.timeout(TTL_S):
-                await _until(lambda: self._backup.is_stopped)
-        self._backup.is_stopped = True
+        await _until(lambda: disaster.restorable_index >= configured, look_s=1.0)
+        apart.add(REMOTE_STORAGE)
         await asyncio.sleep(self._chance.uniform(*LAG_S))
-        for host in self._hosts:
-            self._world.after(0, host.retire)
+        self._world.after(0, disaster.strike)
         with _changed(self._faults, "spares_programs", to=True):
             await asyncio.sleep(self._chance.uniform(*DOWN_S))
             await _until(lambda: not self._stores.own.under_way)  # nothing is left of the old nodes
-            await self._found_again()
+            apart.remove(REMOTE_STORAGE)
+            self._world.after(0, disaster.restore)
+            await insist(partial(self._truck.namespaces.set, limits=Limits(**dict.fromkeys(LIMITS, AMPLE))))
             await _until(lambda: not self._faults.troubled)
             await asyncio.sleep(RETURN_S)  # the holders are back
-            await _insist(partial(self._truck.cleanups.resume, all_namespaces=True))
-        oracle = self._application.oracle
+            await insist(partial(self._truck.cleanups.resume, all_namespaces=True))
         return any(token in oracle.lost_tokens for token in oracle.written.values())
-
-    async def _found_again(self) -> None:
-        self._backup.restore(founder=self._hosts[0])
-        for host in self._hosts:
-            host.is_retired = False
-            self._world.after(0, host.start)
-        for host in self._hosts[1:]:
-            at = new_member(host.name, host.disk_id)
-            add = partial(self._truck.add_member, at.id, api=at.api, http=at.http, raft=at.raft, peer=at.peer)
-            while not any(
-                leads(each) and node.machine.member(at.id) for each in self._hosts if (node := node_of(each))
-            ):
-                await _insist(add)
 
 
 @contextmanager
@@ -249,16 +238,6 @@ def _changed(owner: object, name: str, to: object) -> Iterator[None]:
         setattr(owner, name, before)
 
 
-async def _until(is_so: Callable[[], bool]) -> None:
+async def _until(is_so: Callable[[], bool], look_s: float = LOOK_S) -> None:
     while not is_so():  # noqa: ASYNC110 - other processes decide
-        await asyncio.sleep(LOOK_S)
-
-
-async def _insist(command: Callable[[], Awaitable[object]]) -> None:
-    """Repeat a command until it is answered. A refusal counts, since an earlier try may have had the effect."""
-    while True:
-        await asyncio.sleep(LOOK_S)
-        with suppress(GarbageTruckError):
-            with suppress(Refused):
-                await command()
-            return
+        await asyncio.sleep(look_s)

@@ -3,15 +3,22 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
-from garbagetruck.chaos.simulator.programs.program import TTL_S, Program
+from garbagetruck.base.units import NS_PER_S
+from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
 from garbagetruck.chaos.simulator.programs.stores import ROW
-from garbagetruck.chaos.simulator.programs.temporary import take_over, temp, use
-from garbagetruck.client import GarbageTruckError, LeaseRequest
+from garbagetruck.chaos.simulator.programs.temporary import end_ticket, keep_found, take_over, temp, use
+from garbagetruck.client import GarbageTruckError, Lease, LeaseRequest, Refused
 
 TRIAL_S = 2.0
 RERUN_AFTER_S = (0.5, 4.0)
 STEPS_MAX = 8
+TTLS_S = (0.3, 0.5, 1.0, 2.0, 5.0)
+WAIT_S = (0.5, 2.5)
+LONG_GRACE_S = 3_600
+"""Longer than a run, so only `cleanup now` ends it."""
 
 
 async def scratch(program: Program) -> None:
@@ -160,14 +167,96 @@ async def cache(program: Program) -> None:
             await session.release(lease)
 
 
-FOLDERS = ("scratch", "reruns", "reused", "previews", "uploads", "rows", "blobs", "albums", "records", "found", "cache")
+async def timer(program: Program) -> None:
+    """Leave a file to a timer. The request may be sent twice, as a library would."""
+    file = program.new_name("timers")
+    acquire = partial(_acquire, program, [file], ttl=program.chance.choice(TTLS_S), request_id=file)
+    await acquire()
+    if program.chance.happens(1 / 3):
+        await asyncio.sleep(program.chance.uniform(*WAIT_S))
+        await acquire()
+
+
+async def renew(program: Program) -> None:
+    """Hold a file without a session: renew its lease a few times, and release it or let it expire."""
+    ttl_s = program.chance.choice(TTLS_S)
+    file = program.chance.choice((program.new_name, program.shared_name))("pages")
+    lease = await _acquire(program, [file], ttl=ttl_s, renewed=True)
+    for _ in range(program.chance.randrange(6)):
+        await asyncio.sleep(ttl_s * program.chance.uniform(0.2, 0.5))
+        await program.truck.renew(lease)
+    if program.chance.happens(1 / 2):
+        await program.truck.release(lease)
+
+
+async def lists(program: Program) -> None:
+    """Give up files whose cleanups run in order. They have a long grace, or the store puts one of them off."""
+    chance, folder = program.chance, program.new_name("lists")
+    files = [f"{folder}-{step}" for step in range(chance.randint(2, 4))]
+    has_grace, wait_s = program.application.by_workers or chance.happens(1 / 2), chance.uniform(*WAIT_S)
+    program.application.leases.order.register(files)
+    lease = await _acquire(program, files, ttl=TTL_S, grace=LONG_GRACE_S if has_grace else None)
+    if has_grace:
+        program.spare(files[0], "its grace lasted", wait_s)
+    else:
+        program.spare(late := chance.choice(files), "its store said not yet", wait_s)
+        program.store.not_yet.add(late)
+        program.application.world.after(int(wait_s * NS_PER_S), partial(program.store.not_yet.remove, late))
+    if chance.happens(2 / 3):  # otherwise it is still in use, and `cleanup now` must not clean it
+        await program.truck.release(lease)
+    await asyncio.sleep(wait_s + 0.01)
+    async with program.as_operator() as truck:
+        await truck.cleanups.now(files[0], reason="erase it")
+
+
+async def hold(program: Program) -> None:
+    """Keep a shared file from being cleaned for a while, whatever its leases say."""
+    file, wait_s = program.shared_name("previews"), program.chance.uniform(*WAIT_S)
+    asked_ns, resources = program.now_ns, program.truck.resources
+    hold_id = await resources.hold(file, reason="to be looked at", duration=2 * TTL_S)
+    if program.now_ns - asked_ns < TTL_S * NS_PER_S and program.oracle.restored_ns < asked_ns:
+        program.spare(file, f"{hold_id} held it", wait_s)
+    await asyncio.sleep(wait_s + 0.01)
+    await resources.unhold(file, hold_id)
+
+
+async def forget(program: Program) -> None:
+    """Have an operator forget a file, whether it is still leased or not."""
+    file = program.new_name("left")
+    await _acquire(program, [file], ttl=program.chance.choice(TTLS_S))
+    await asyncio.sleep(program.chance.uniform(*WAIT_S))
+    asked_ns, token = program.now_ns, program.oracle.written.pop(file)
+    try:
+        async with program.as_operator() as truck:
+            await truck.resources.forget(file, reason="it is wanted", force=program.chance.happens(1 / 2))
+    except Refused:
+        program.oracle.written[file] = token
+        raise
+    if program.oracle.restored_ns < asked_ns:
+        program.application.leases.spare(file, "it was forgotten")
+
+
+async def _acquire(program: Program, files: list[str], **terms: Any) -> Lease:
+    """Take a lease without a session, and write the files."""
+    lease = await program.truck.acquire(files[0], holder=program.name, cleanup=program.cleanups(files), **terms)
+    if not program.application.leases.protected(lease.id):
+        raise JobFailed("its lease is over already")
+    for file in files:
+        program.write(file, lease)
+    return lease
+
+
+FOLDERS = (
+    *("scratch", "reruns", "reused", "previews", "uploads", "rows", "blobs", "albums", "records", "found", "cache"),
+    *("timers", "pages", "lists", "left"),
+)
 """How the names begin that these jobs choose."""
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
     each.__name__: each
     for each in (
-        *(scratch, rerun, reuse, preview, upload, duplicate, photo, view, folder),
-        *(erase, retract, record, adopt, cache, temp, use, take_over),
+        *(scratch, rerun, reuse, preview, upload, duplicate, photo, view, folder, erase, retract, record, adopt, cache),
+        *(timer, renew, lists, hold, forget, temp, use, take_over, end_ticket, keep_found),
     )
 }
-USUAL = [*JOBS.values(), *(temp, use, take_over) * 2]
+USUAL = [*JOBS, *("temp", "use") * 2, "temp", "take_over"]
 """What a run draws from if it names no jobs."""

@@ -13,7 +13,8 @@ undone by the restore, and what was written under a lease that it lacks may be l
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import ClassVar
 
 TEMPORARY = "tmp/"
 """The folder of `temp_file` and `temp_dir`."""
@@ -60,12 +61,18 @@ class Ticket:
     text: str = field(default="", repr=False)
     answered_ns: float = math.inf
     may_have_ended: bool = False
+    is_lost: bool = False
+    """Whether a backup lacks it."""
+    deliveries: int = 0
     has_ended: Callable[[], bool] = field(default=lambda: False, repr=False)
 
 
 @dataclass(slots=True)
 class ApplicationOracle:
     """`existing` is the store's content. Programs add their blocks and intents, and remove refused intents."""
+
+    EXCUSES_RESTORES: ClassVar[bool] = True
+    """Whether the known faults of restores are excused, which chaos/README.md lists. Without them, remove this."""
 
     existing: Container[str]
     fail: Callable[[str], None]
@@ -84,13 +91,12 @@ class ApplicationOracle:
     """Those of the leases that the backup lacks."""
     _unknown: Container[str] = ()
     """What `session.lease` made after the backup. Until its maker is back, `use` takes it for permanent."""
-    removals: int = 0
+    restored_ns: int = -1
     _removed_by: dict[str, int] = field(default_factory=dict)
 
     def removed(self, thing: str, token: int = 0) -> None:
         """A cleanup has just removed a thing, under the claim with this token."""
         self._removed_by[thing] = token
-        self.removals += 1
         for block in self.blocks:
             if thing in block.things and not block.is_excused():
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
@@ -109,8 +115,19 @@ class ApplicationOracle:
         """`use` has refused a thing, or `take_over` a ticket."""
         is_kept = any(each.answered_ns <= asked_ns for each in _about(thing, self.confirmations))
         is_promised = self._protects(ticket) if ticket else is_kept and not self.may_lose_keep(thing)
+        if ticket and ticket.is_lost and not self.EXCUSES_RESTORES:
+            is_promised = self._protects(replace(ticket, is_lost=False)) and not self.was_confirmed([thing])
         if is_promised and thing in self.existing:
             self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")
+
+    def turned_away(self, ticket: Ticket, why: str) -> None:
+        """An alarm or a quota has refused `take_over`. A ticket admits one lease, so only its first try counts."""
+        if ticket.deliveries == 1 and self._protects(ticket):
+            self.fail(f"I12: {ticket.thing} may be deleted when its ticket expires, and its consumer is refused: {why}")
+
+    def waiting_tickets(self) -> list[Ticket]:
+        """The lasting tickets that a queue still has."""
+        return [each for each in self.tickets if each.is_lasting and each.text and not each.has_ended()]
 
     def may_lose_keep(self, thing: str) -> bool:
         """Whether it seemed permanent, so that its users may have got no lease, and may be temporary again."""
@@ -119,7 +136,7 @@ class ApplicationOracle:
 
     def _protects(self, ticket: Ticket) -> bool:
         is_live = ticket.answered_ns <= self.now_ns() < ticket.expires_ns and not ticket.may_have_ended
-        return is_live and not self.may_lose_keep(ticket.thing)
+        return is_live and not ticket.is_lost and not self.may_lose_keep(ticket.thing)
 
     def confirmed(self, confirmation: Intent, now_ns: int) -> None:
         """A program was told that its things are permanent."""
@@ -151,14 +168,14 @@ class ApplicationOracle:
 
     def restored(self, backup_ns: int, lost_tokens: range) -> None:
         """The cluster goes on from a backup that was taken at that time."""
-        self.lost_tokens = lost_tokens
+        self.lost_tokens, self.restored_ns = lost_tokens, self.now_ns()
         lost = (thing for thing, token in self.written.items() if token in lost_tokens)
         self._unknown = {thing for thing in lost if not thing.startswith(TEMPORARY)}
         self._removed_by.clear()
         for each in (*self.confirmations, *self.erasures):
             each.may_be_undone |= each.answered_ns > backup_ns
         for ticket in self.tickets:
-            ticket.may_have_ended |= ticket.answered_ns > backup_ns
+            ticket.is_lost = ticket.answered_ns > backup_ns
         for block in self.blocks:
             block.is_void = any(thing not in self.existing for thing in block.things)
 
@@ -174,7 +191,16 @@ class ApplicationOracle:
         """The things that break rule 3 if this is the end. `named`: the things and folders that `status` names."""
         there = [thing for thing in sorted(self.written) if thing in self.existing]
         tracked = (thing for thing in there if self.written[thing] not in self.lost_tokens)
-        held = [*named, *(each.thing for each in self.tickets if each.is_lasting and not each.has_ended())]
+        held = [
+            *named,
+            *(each.thing for each in self.tickets if each.is_lasting and not (each.text or each.has_ended())),
+        ]
+        if self.lost_tokens and any(
+            each.is_lasting for each in self.tickets
+        ):  # only new temporary things need not wait
+            tracked = (
+                each for each in there if each.startswith(TEMPORARY) and self.written[each] > self.lost_tokens[-1]
+            )
         return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, held)]
 
     def _must_exist(self, thing: str) -> bool:

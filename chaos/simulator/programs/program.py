@@ -11,12 +11,17 @@ from typing import Any
 
 from garbagetruck import client
 from garbagetruck.base.units import NS_PER_S
+from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
 from garbagetruck.chaos.simulator.programs.stores import DATABASE, ROW, Stores
+from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
 from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.client import Cleanup, GarbageTruckError, Lease, LeaseLost, Refused, Session, Truck
 from garbagetruck.client.errors import ResourceBeingCleaned, ResourceNotFound
 
+OPERATOR = "operator"
+CONFINED = ("p3", "p4")
+"""These programs need a ticket for the temporary things of others."""
 TTL_S = 4.0
 BEAT_S, RETURN_S = TTL_S / 3, 0.9 * TTL_S
 """How old the last heartbeat may be when a cut begins, and how long a program may need after it to take leases back."""
@@ -45,8 +50,10 @@ class Application:
     world: World
     stores: Stores
     oracle: ApplicationOracle
+    leases: Oracle
     jobs: Sequence[Callable[["Program"], Awaitable[None]]]
     cancels: bool
+    by_workers: bool
     grace_s: float
     ticket_ttls_s: Sequence[float]
     quit_ns: int
@@ -72,19 +79,21 @@ class Program:
     session: Session
 
     def __init__(self, application: Application, name: str, endpoints: Sequence[str], *, resume: bool) -> None:
-        self._application = application
+        self.application = application
         self._world = world = application.world
         self.name, self.endpoints, self.resume = name, endpoints, resume
         self.store, self.oracle = application.stores.own, application.oracle
-        self.ticket_ttls_s = application.ticket_ttls_s
-        self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=0))
         self.chance = world.random(f"program-{name}-{world.now_ns}")
+        drift_ppm = self.chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
+        self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=drift_ppm))
         self._alone_since_ns = self._alone_until_ns = -math.inf
         """When it was last cut off alone. Cuts without the time to return between them count as one."""
         self._away_until_ns = -math.inf
         """The end of the last cut that its blocks need not survive, even with `resume`."""
         self.troubled_until_ns = -math.inf
         """The end of its last fault of any kind."""
+        self.stopped_ns = -math.inf
+        """When it was last killed or terminated, or lost a session to an operator. It then drops the calls it owes."""
         self.ended_sessions: list[Session | str] = []
         """Those that were closed or revoked on purpose. The client's own are known only by their ids."""
         self.is_idle = False
@@ -108,6 +117,7 @@ class Program:
 
     def kill(self) -> None:
         self.process.kill()
+        self.stopped_ns = self.now_ns
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
     def note_cut(self, last_s: float) -> None:
@@ -117,11 +127,12 @@ class Program:
             self._alone_since_ns = now_ns
         self._alone_until_ns = now_ns + last_s * NS_PER_S
         silent_s = BEAT_S + (self._alone_until_ns - self._alone_since_ns) / NS_PER_S + RETURN_S
-        if silent_s > TTL_S + self._application.grace_s:
+        if silent_s > TTL_S + self.application.grace_s:
             self._away_until_ns = self._alone_until_ns
 
     def terminate(self) -> None:
         """What a handler of SIGTERM does: take no more jobs, and close the session under those that run."""
+        self.stopped_ns = self.now_ns
         self._closing = self._closing or self.process.loop.create_task(self._close())
 
     async def _close(self) -> None:
@@ -149,7 +160,7 @@ class Program:
             await self.session.close()
 
     async def _work_loop(self) -> None:
-        application = self._application
+        application = self.application
         while self._closing is None and not self.session.lost.is_set() and self._world.now_ns < application.quit_ns:
             job = self.chance.choice(application.jobs)
             is_impatient = application.cancels and self.chance.happens(IMPATIENT)
@@ -196,8 +207,15 @@ class Program:
         self.store.confirmed.add(row)
         self.oracle.commit(things)
 
+    def spare(self, thing: str, why: str, last_s: float) -> None:
+        """No cleanup of the thing may begin for that long."""
+        self.application.leases.spare(thing, why, self.now_ns + int(last_s * NS_PER_S))
+
+    def as_operator(self) -> Truck:
+        return connect(self.process, self.endpoints, grant=OPERATOR)
+
     def cleanups(self, things: Sequence[str]) -> list[Cleanup]:
-        handler = self.chance.choice(self._application.stores.names)
+        handler = self.chance.choice(self.application.stores.names)
         return [Cleanup(DATABASE if each.endswith(ROW) else handler, path=each) for each in things]
 
     @asynccontextmanager
@@ -229,6 +247,7 @@ class Program:
                     yield lease
                 if keep:
                     intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
+                    intent.outlasts_restore = lambda: not oracle.EXCUSES_RESTORES and self._repeats(session, asked_ns)
                     oracle.confirmations.append(intent)
         except LeaseLost:
             if intent in oracle.confirmations and not intent.may_be_undone:
@@ -243,6 +262,10 @@ class Program:
         if keep:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.confirmed(intent, world.now_ns)
+
+    def _repeats(self, session: Session, since_ns: int) -> bool:
+        """Whether the session lives on undisturbed, so that it can repeat its keeps after a restore."""
+        return self.troubled_until_ns < since_ns and not session.lost.is_set()
 
     @contextmanager
     def running(self, block: Block, name: str) -> Iterator[None]:

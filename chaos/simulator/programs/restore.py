@@ -1,67 +1,79 @@
-"""A backup that lags, and the restore from it: the product's code makes the first snapshot of the next incarnation.
-
-The backup is the log up to one entry, as the storage's archive would have it.
-"""
+"""The loss of all disks, and the restore from the storage: the product's code makes the next incarnation's snapshot."""
 
 from msgspec.structs import replace
 
 from garbagetruck.chaos.simulator.addresses import new_member
-from garbagetruck.chaos.simulator.nodes import SimulatedNode
-from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
-from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, FOLDER, Cluster
+from garbagetruck.chaos.simulator.archive_check import pieces_of, source_of
+from garbagetruck.chaos.simulator.log_check import LogCheck
+from garbagetruck.chaos.simulator.member_operator import MemberOperator
+from garbagetruck.chaos.simulator.raft.host import Cluster, Host
+from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, FOLDER
+from garbagetruck.chaos.simulator.remote_storage import at_once
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, Succession
-from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.model import Succession
+from garbagetruck.cluster.machine.restoring import read_former
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.storage import Storage
-from garbagetruck.cluster.replication.machine_snapshots import pieces
+from garbagetruck.cluster.replication.machine_snapshots import framed
+from garbagetruck.storage.records import Incarnation
 
-INCARNATION = 2
+RESTORED = Incarnation(2, "2" * 32)
 
 
-class Backup:
-    """It has each new entry, until it is stopped. A run restores it at most once."""
+class Disaster:
+    """A run has at most one. Members do not change after it, except that the machines join again."""
 
-    def __init__(self, cluster: Cluster, oracle: ApplicationOracle) -> None:
-        self._cluster = cluster
-        self._oracle = oracle
-        self._index = self._taken_ns = 0
-        self.is_stopped = False
-        self.stops_between_steps = False
-        """Whether it stops by itself when some of a resource's cleanups are done, and others are not."""
+    def __init__(self, cluster: Cluster, hosts: list[Host], members: MemberOperator, check: LogCheck) -> None:
+        self._cluster, self._hosts, self._members, self._check = cluster, hosts, members, check
 
-    def applied(self, node: SimulatedNode) -> None:
-        if not self.is_stopped:
-            self._index, self._taken_ns = node.applier.applied_index, self._cluster.world.now_ns
-            if self.stops_between_steps:
-                self.is_stopped = bool(node.machine.cleanups(None, None, 0, 1, lambda each: each.step > 0).items)
+    @property
+    def applied_index(self) -> int:
+        return self._cluster.oracle.applied_max
 
-    def restore(self, founder: Host) -> None:
-        """Give all machines, which are off, an empty disk. Write the founder's snapshot, as `snapshot restore` does."""
-        cluster, state = self._cluster, self._state()
-        cluster.world.note(f"{founder.name} is restored at entry {self._index} of {cluster.oracle.applied_max}")
-        self._oracle.restored(self._taken_ns, range(state.next_token(), INCARNATION << TOKEN_COUNTER_BITS))
-        for host in cluster.hosts.values():
-            host.replace_disk(incarnation=INCARNATION)
+    @property
+    def restorable_index(self) -> int:
+        """How far a restore would get now."""
+        source = None if self._check.storage is None else source_of(self._check.storage)
+        return source.last_index if source else 0
+
+    def strike(self) -> None:
+        """Turn off all machines. Call it outside of any process."""
+        self._members.stop()
+        for host in (*self._hosts, *self._cluster.hosts.values()):
+            host.retire()
+
+    def restore(self) -> None:
+        """Restore the first machine as `snapshot restore` does, and let the others join with empty disks."""
+        cluster, storage, (founder, *others) = self._cluster, self._check.storage, self._hosts
+        assert storage is not None, "a run with a restore has a storage"
+        at_once(storage.incarnations.reserve(RESTORED, by="a restore"))
+        source = source_of(storage, before=RESTORED.number)
+        assert source is not None, "the disaster has waited for a backup"
+        cluster.world.note(f"{founder.name} is restored at entry {source.last_index} of {self.applied_index}")
+        cluster.incarnation = RESTORED.number
+        for host in self._hosts:
+            host.replace_disk()
+            host.is_retired, host.told = False, tuple(each.name for each in self._hosts)
+            cluster.hosts[host.name] = host
         founder.founders = founder.told
         record = replace(new_member(founder.name, founder.disk_id), feature_level=LEVEL_NEWEST)
-        begin_incarnation(state, Succession(INCARNATION, (record,), "the backup", "restored"))
-        index, term, voters = self._index + 1, state.epoch, {founder.name: founder.disk_id}
+        pieces = pieces_of(storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id))
+        self._check.began_again(read_former(framed(pieces))[0], source.last_index)
+        self._write(founder, pieces, source.last_index + 1, source.term)
+        for host in self._hosts:
+            host.start()
+        for host in others:
+            self._members.add_again(host)
+
+    @staticmethod
+    def _write(founder: Host, pieces: list[bytes], index: int, term: int) -> None:
         snapshots = SnapshotStore(founder.disk, Storage(FOLDER, founder.disk).snapshots_folder, cluster_id=CLUSTER_ID)
         snapshots.open()
-        writer = snapshots.begin(SnapshotHeader(CLUSTER_ID, INCARNATION, "0" * 32, index, term, term, voters=voters))
-        for piece in pieces(state, index, term):
+        voters = {founder.name: founder.disk_id}
+        writer = snapshots.begin(
+            SnapshotHeader(CLUSTER_ID, RESTORED.number, "0" * 32, index, term, term, voters=voters)
+        )
+        for piece in pieces:
             writer.write(piece)
         writer.finish()
-        cluster.oracle = cluster.oracle.after_restore(index)
-
-    def _state(self) -> State:
-        state = State()
-        machine = Machine(state, level=LEVEL_NEWEST)
-        for payload in filter(None, map(self._cluster.oracle.payload_at, range(self._index + 1))):
-            machine.apply(payload)
-        return state

@@ -6,12 +6,14 @@ Nothing may ever be deleted in another store (I16). It has the same keys as the 
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import ClassVar
 
 from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
+from garbagetruck.chaos.simulator.programs.channels import is_in_call
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
@@ -24,14 +26,14 @@ DATABASE, ROW = "database", ".row"
 OWN, OTHER, NONE = "own", "other", "none"
 """The ids of stores. The last stands for an empty mount point, and the one before is also a place."""
 RELOAD_S = 0.5
-BUCKET = BUCKET_SCHEME + STORE
+SCHEME, BUCKET = "s3", BUCKET_SCHEME + STORE
 ROOTS = (TemporaryRoot(location=BUCKET, parameters={}),)
 """To `temp_file` and `use`, the application's store is a bucket."""
 
 
 def thing_at(target: str) -> str:
-    """Each target has a scheme, its handler's name, and the key."""
-    return target.split("/", 2)[2]
+    """Each target has a scheme, its handler's name, and the key. That of a bucket has the bucket before the key."""
+    return target.split("/", 3 if target.startswith(f"{SCHEME}:") else 2)[-1]
 
 
 class BucketRegistry(HandlerRegistry):
@@ -54,7 +56,7 @@ class Stores:
         self.places = {STORE: "first", DATABASE: DATABASE}
         """The place of each handler, as all nodes should have it."""
         self.mistakes: dict[str, dict[str, str]] = {}
-        """The places that single nodes have instead."""
+        """The places that single nodes have instead. With an empty one, the node lacks the handler."""
         self.mounted: dict[str, str] = {}
         """The store that single nodes find at the right place."""
         self.names = [STORE]
@@ -67,7 +69,7 @@ class Stores:
         return self._registry(node, places)
 
     def _places_of(self, node: SimulatedNode) -> dict[str, str]:
-        return self.places | self.mistakes.get(node.name, {})
+        return {name: place for name, place in (self.places | self.mistakes.get(node.name, {})).items() if place}
 
     def _registry(self, node: SimulatedNode, places: Mapping[str, str]) -> HandlerRegistry:
         settings = [HandlerSettings(name=name, kind=STORE, options={"place": place}) for name, place in places.items()]
@@ -89,12 +91,14 @@ class Stores:
 class PlacedHandler(StoreHandler):
     """Cleans in the store that its node finds at its place. Its targets have its name, and not its place."""
 
+    scheme: ClassVar[str] = SCHEME
+
     def __init__(self, stores: Stores, node: SimulatedNode, settings: HandlerSettings) -> None:
-        super().__init__(world=stores.world, network=stores.network, process=node.process, store=stores.own)
-        self._random = stores.world.random(f"handler-{settings.name}-{node.name}-{stores.world.now_ns}")
+        world, network = stores.world, stores.network
+        super().__init__(name=settings.name, world=world, network=network, process=node.process, store=stores.own)
         self._stores = stores
         self._name, self._place = settings.name, str(settings.options["place"])
-        self._prefix = f"{STORE}:/{settings.name}"
+        self._prefix = f"{SCHEME}:/{settings.name}/{STORE}"
         self._identified: str | None = None
 
     @override
@@ -111,19 +115,21 @@ class PlacedHandler(StoreHandler):
 
     @override
     def list_stores(self) -> Sequence[Store]:
-        return [Store("", self._place, self._prefix)]
+        return [Store(STORE, self._place, self._prefix)]
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
         if (found := self._found()) == NONE:
             raise OSError(f"no store is mounted at {self._place}")
         self._identified = found
-        return {"": DATABASE if self._name == DATABASE else found}
+        return {STORE: DATABASE if self._name == DATABASE else found}
 
     @override
     def _reach(self) -> ObjectStore:
         if self._identified not in (None, found := self._found()):
             raise WrongStore(f"the store at {self._place} is not the one that was identified")
+        if self._name == STORE and not is_in_call():
+            self._store.on_asked()
         return self._stores.by_id[found]
 
     def _found(self) -> str:

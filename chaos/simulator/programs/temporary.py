@@ -9,12 +9,23 @@ from contextlib import contextmanager
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.programs.oracle import TEMPORARY, Block, Intent, Ticket
-from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
+from garbagetruck.chaos.simulator.programs.program import CONFINED, TTL_S, JobFailed, Program
 from garbagetruck.chaos.simulator.programs.stores import BUCKET
-from garbagetruck.client.errors import InvalidArgument, ResourceBeingCleaned, ResourceNotFound
+from garbagetruck.client.errors import (
+    InvalidArgument,
+    MemoryLow,
+    OutcomeUnknown,
+    QuotaExceeded,
+    ResourceBeingCleaned,
+    ResourceNotFound,
+    StorageLow,
+    Unavailable,
+)
 from garbagetruck.client.temporary.blocks import AsyncTemporary
 
 PART = "/part"
+SLIPS = ("", "", "", "/")
+"""What programs append to the name of their folder. The store keeps a doubled slash."""
 USED = (TEMPORARY, "previews/", "uploads/")
 """Where `use` finds its things. `session.lease` makes those in the last two."""
 LATEST = 6
@@ -22,12 +33,14 @@ LATEST = 6
 STEP_S = (0.0, 0.0, 0.1, 2.0)
 KEEPS = 0.25
 """The share of steps that keep. The others hand over."""
+RETRIES_LATER = 0.3
 
 
 async def temp(program: Program) -> None:
     """Make a temporary file or folder."""
     truck, asked_ns = program.truck, program.now_ns
-    async with program.chance.choice((truck.temp_file, truck.temp_dir))(f"{BUCKET}/{TEMPORARY}", ttl=TTL_S) as held:
+    folder = f"{BUCKET}/{TEMPORARY}{program.chance.choice(SLIPS)}"
+    async with program.chance.choice((truck.temp_file, truck.temp_dir))(folder, ttl=TTL_S) as held:
         assert held.lease is not None, "a new thing has a lease"
         with _running(program, held, asked_ns) as block:
             for thing in block.things:
@@ -47,16 +60,45 @@ async def use(program: Program) -> None:
 
 
 async def take_over(program: Program) -> None:
-    """Receive a ticket from a queue."""
+    """Receive a ticket from a queue. A block that completes ends it."""
+    await _receive(program, is_explicit=False)
+
+
+async def end_ticket(program: Program) -> None:
+    """Receive a ticket with `use`, and end it once the work is recorded. The job may also say "retry later"."""
+    await _receive(program, is_explicit=True)
+
+
+async def _receive(program: Program, *, is_explicit: bool) -> None:
     if not (queue := [each for each in program.oracle.tickets if each.text][-LATEST:]):
         return
-    ticket, asked_ns = program.chance.choice(queue), program.now_ns
-    with _telling_if_gone(program, ticket.thing, ticket):
-        async with program.truck.take_over(ticket.text, ttl=TTL_S) as held:
-            with _running(program, held, asked_ns) as block:
-                await _work(program, held, block)
-            ticket.may_have_ended = True
-    ticket.has_ended = lambda: program.troubled_until_ns < asked_ns
+    ticket, asked_ns, held = program.chance.choice(queue), program.now_ns, None
+    ticket.deliveries += 1
+    try:
+        with _telling_if_gone(program, ticket.thing, ticket):
+            async with (program.truck.use if is_explicit else program.truck.take_over)(ticket.text, ttl=TTL_S) as held:
+                with _running(program, held, asked_ns, ticket) as block:
+                    await _work(program, held, block)
+                    if is_explicit and program.chance.happens(RETRIES_LATER):
+                        return
+                    ticket.may_have_ended = True
+                    if is_explicit:
+                        await held.end_ticket()
+                        await asyncio.sleep(program.chance.choice(STEP_S))
+    except (StorageLow, MemoryLow, QuotaExceeded) as error:
+        if held is None:
+            program.oracle.turned_away(ticket, error.message)
+        raise
+    ticket.has_ended = lambda: program.stopped_ns < asked_ns
+
+
+async def keep_found(program: Program) -> None:
+    """Keep a photo that nobody tracks, although a job may take its album for a temporary folder."""
+    thing = program.new_name(program.shared_name("albums"))
+    program.store.write(thing, 0)
+    async with program.truck.use(f"{BUCKET}/{thing}", ttl=TTL_S) as held:
+        block = Block(program.name, [thing], lambda: True)  # a lease on the album makes it temporary
+        await _keep(program, held, block, is_maker=False)
 
 
 @contextmanager
@@ -71,12 +113,17 @@ def _telling_if_gone(program: Program, thing: str, ticket: Ticket | None = None)
 
 
 @contextmanager
-def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
+def _running(program: Program, held: AsyncTemporary, asked_ns: int, ticket: Ticket | None = None) -> Iterator[Block]:
     oracle, lease, thing = program.oracle, held.lease, held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
     is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     session_id = lease.session_id if lease else ""
-    block = Block(program.name, things, lambda: is_lost() or oracle.may_lose_keep(thing), session_id)
+
+    def is_excused() -> bool:
+        has_no_right = ticket is not None and ticket.is_lost and program.name in CONFINED and oracle.EXCUSES_RESTORES
+        return has_no_right or is_lost() or oracle.may_lose_keep(thing)
+
+    block = Block(program.name, things, is_excused, session_id)
     oracle.granted(block, lease.generation if lease else 0)
     with program.running(block, f"{thing} with {lease and lease.fencing_token}"):
         yield block
@@ -89,19 +136,24 @@ async def _work(program: Program, held: AsyncTemporary, block: Block, *, is_make
             raise JobFailed("it is not there")
         if program.chance.happens(KEEPS):
             await _keep(program, held, block, is_maker=is_maker)
-        else:
+            continue
+        try:
+            await _hand_over(program, held, block.things[0])
+        except (OutcomeUnknown, Unavailable):  # as the manual says
             await _hand_over(program, held, block.things[0])
     await program.work(held.lease)
 
 
 async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
-    """A restore cannot undo the keep of a maker that comes back to repeat it, or whose thing it does not know."""
+    """A restore cannot undo the keep of a program that comes back to repeat it, or of a thing that it does not know."""
     oracle, lease, sent_ns = program.oracle, held.lease, program.now_ns
-    if lease is None or lease.lost.is_given_back:
+    if lease and lease.lost.is_given_back:
         return await held.keep()
-    intent = Intent(lease.resource, block.things, sent_ns)
-    if is_maker:
-        intent.outlasts_restore = lambda: program.troubled_until_ns < sent_ns or lease.generation in oracle.lost_tokens
+    intent = Intent(lease.resource if lease else str(held), block.things, sent_ns)
+    if lease and (is_maker or program.name not in CONFINED or not oracle.EXCUSES_RESTORES):
+        intent.outlasts_restore = lambda: (
+            program.troubled_until_ns < sent_ns or (is_maker and lease.generation in oracle.lost_tokens)
+        )
     oracle.confirmations.append(intent)
     try:
         await held.keep()
@@ -113,8 +165,10 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
 
 
 async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:
-    ttl_s = program.chance.choice(program.ticket_ttls_s)
-    ticket = Ticket(thing.removesuffix(PART), program.now_ns + ttl_s * NS_PER_S, is_lasting=ttl_s > 2 * TTL_S)
+    """The client takes back a ticket that it could not return."""
+    ttl_s, asked_ns = program.chance.choice(program.application.ticket_ttls_s), program.now_ns
+    ticket = Ticket(thing.removesuffix(PART), asked_ns + ttl_s * NS_PER_S, is_lasting=ttl_s > 2 * TTL_S)
+    ticket.has_ended = lambda: not ticket.text and program.stopped_ns < asked_ns
     program.oracle.tickets.append(ticket)
     ticket.text = await held.hand_over(ttl_s)
     ticket.answered_ns = program.now_ns

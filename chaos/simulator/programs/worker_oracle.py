@@ -7,14 +7,13 @@
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from garbagetruck.chaos.simulator.nodes import SimulatedNode
+from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Intent
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupOutcome, Event, EventType, Resource
 
-EVENTS_MAX = 1_000_000
 LAPSED = "did not report before its deadline"
 DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)
 
@@ -23,18 +22,16 @@ DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)
 class WorkerOracle:
     """`objects` has the token of each thing in the store. Claims are known by their tokens.
 
-    `on_kept` hears the resources that a worker kept in their only attempt, so that no delete of them is under way.
+    A resource that a worker kept in its only attempt has no delete under way, so it counts as confirmed.
     """
 
+    application: ApplicationOracle
     objects: Mapping[str, int]
-    fail: Callable[[str], None]
-    on_kept: Callable[[str], None]
     asked_to_begin: set[int] = field(default_factory=set)
     _failures_before: dict[int, int] = field(default_factory=dict)
     """Of the claims that have not ended."""
     _arrived: set[int] = field(default_factory=set)
     _claims: Counter[str] = field(default_factory=Counter)
-    _heard: int = 0
 
     def function_starts(self, worker: str, token: int, path: str) -> None:
         if token not in self._failures_before:
@@ -48,18 +45,19 @@ class WorkerOracle:
                     f"I1: {thing} was made anew under {written_token}, and the delete of claim {token} removed it"
                 )
 
-    def applied(self, node: SimulatedNode) -> None:
-        """Hear each event once, from the first node that has it."""
-        for event in node.machine.events_after(self._heard, EVENTS_MAX):
-            self._heard = event.index
-            if event.type is EventType.CLEANUP_CLAIMED:
-                self._failures_before[event.token] = _failures(node.machine, event)
-                self._claims[event.resource] += 1
-            elif event.type is EventType.RESOURCE_FORGOTTEN and {*event.outcomes} == {CleanupOutcome.KEPT}:
-                if self._claims[event.resource] == 1:
-                    self.on_kept(event.resource)
-            elif event.token in self._failures_before:
-                self._ended(event, _failures(node.machine, event) > self._failures_before.pop(event.token))
+    def happened(self, event: Event, machine: Machine) -> None:
+        if event.type is EventType.CLEANUP_CLAIMED:
+            self._failures_before[event.token] = _failures(machine, event)
+            self._claims[event.resource] += 1
+        elif event.type is EventType.RESOURCE_FORGOTTEN and {*event.outcomes} == {CleanupOutcome.KEPT}:
+            if self._claims[event.resource] == 1:
+                now_ns = self.application.now_ns()
+                self.application.confirmations.append(Intent(event.resource, (), now_ns, now_ns))
+        elif event.token in self._failures_before:
+            self._ended(event, _failures(machine, event) > self._failures_before.pop(event.token))
+
+    def fail(self, violation: str) -> None:
+        self.application.fail(violation)
 
     def _ended(self, event: Event, used_an_attempt: bool) -> None:
         if event.type in DONE and event.token not in self._arrived:

@@ -173,11 +173,12 @@ class Worker:
         world, chance, store = self._world, self._workers.chance, self._workers.application.stores.own
         self._workers.oracle.function_starts(self.process.name, task.fencing_token, task.path)
         answer: asyncio.Future[str] = self.process.loop.create_future()
+        asked_ns = world.now_ns
 
         def arrive() -> None:
             store.under_way -= 1
             self._workers.oracle.delete_arrives(task.fencing_token, task.path)
-            found = store.delete(task.path, task.fencing_token, world.now_ns)
+            found = store.delete(task.path, task.fencing_token, asked_ns)
             self.process.deliver(lambda: None if answer.done() else answer.set_result(found))
 
         delay_s = chance.uniform(0, task.remaining + EMBARGO_S if chance.happens(LATE) else 0.003)

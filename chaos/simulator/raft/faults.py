@@ -36,7 +36,7 @@ class Faults:
         world: World,
         network: Network,
         hosts: Sequence[Host],
-        oracle: RaftOracle,
+        oracle: Callable[[], RaftOracle],
         only: Sequence[str] = (),
         never_calm: bool = False,
         more: Sequence[Kind] = (),
@@ -48,10 +48,10 @@ class Faults:
         self._random = world.random("faults")
         can_be_calm = not only or any(kind.__name__ in only for kind in _ALONE)
         self.calm = self._random.happens(0.34) and can_be_calm and not never_calm
-        known = {kind.__name__: kind for kind in (*_ALONE, *_TOGETHER, *more)}
+        known = {kind.__name__: kind for kind in (*KINDS, *more)}
         if not known.keys() >= set(only):
             raise ValueError(f"unknown kinds of faults in {', '.join(only)}; known are {', '.join(sorted(known))}")
-        kinds = _ALONE if self.calm else (*_ALONE, *_TOGETHER, *more)
+        kinds = _ALONE if self.calm else (*KINDS, *more)
         self._kinds = [kind for kind in kinds if not only or kind.__name__ in only]
         self.bitten: Counter[str] = Counter()
 
@@ -74,7 +74,7 @@ class Faults:
 
     def _begin_alone(self, last_ms: int) -> None:
         host = self._choose_host()
-        led, before = self._is_leader(host), self._oracle.term_max
+        led, before = self._is_leader(host), self._oracle().term_max
         others = [each for each in self._hosts if each is not host]
         running = [each.node for each in others if each.is_up]
         self._strike(host, last_ms)
@@ -83,9 +83,9 @@ class Faults:
             if len(running) < len(others) or running != [each.node for each in others]:
                 return  # one that was to end at its next step has done so long after its own episode
             allowed = TERMS_AFTER_LEADER if led else TERMS_AFTER_FOLLOWER
-            if before and self._oracle.term_max - before > allowed:
+            if before and self._oracle().term_max - before > allowed:
                 what = "the leader's" if led else "one follower's"
-                self._world.fail(f"terms: {what} trouble raised it from {before} to {self._oracle.term_max}")
+                self._world.fail(f"terms: {what} trouble raised it from {before} to {self._oracle().term_max}")
 
         self._world.after((last_ms + REST_MS - 1) * NS_PER_MS, judge)
 
@@ -122,7 +122,7 @@ class Faults:
     def _minority_or_all(self, host: Host) -> list[Host]:
         """Choose this host, and one or all of the others."""
         others = [each for each in self._hosts if each is not host]
-        return [host, *self._random.sample(others, self._random.choice((1, len(others))))]
+        return [host, *self._random.sample(others, self._random.choice((min(1, len(others)), len(others))))]
 
     def _restart_after(self, last_ms: int, hosts: Sequence[Host]) -> None:
         """Restart the hosts in random order, sometimes nearly at once."""
@@ -321,3 +321,4 @@ _TOGETHER: tuple[Kind, ...] = (
     Faults.lossy,
     Faults.slow,
 )
+KINDS = (*_ALONE, *_TOGETHER)

@@ -3,12 +3,13 @@
 import errno
 import os
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.disk import SimulatedDisk
 from garbagetruck.chaos.simulator.raft.damage import Damage, damage
-from garbagetruck.chaos.simulator.raft.node import FOLDER, Cluster, RaftNode
+from garbagetruck.chaos.simulator.raft.node import FOLDER, RaftNode, Surroundings
 from garbagetruck.chaos.simulator.raft.tcp import End
 from garbagetruck.chaos.simulator.raft.threads import DiskSpeed
 from garbagetruck.chaos.simulator.world import ProcessClock
@@ -19,6 +20,14 @@ RESTART_MS = 100
 """The delay after which a supervisor restarts a node that exited."""
 STEPS_AHEAD_MAX = 12
 """Power is lost, or a process killed, at one of so many operations of the disk from now on."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Cluster(Surroundings):
+    """What all hosts share. `hosts` has the latest one of each name."""
+
+    make_node: "Callable[[Host, Cluster, int], RaftNode]"
+    hosts: "dict[str, Host]" = field(default_factory=dict)
 
 
 class Host:
@@ -48,8 +57,6 @@ class Host:
         world = cluster.world
         self._chance = world.random(f"host-{name}" if generation == 1 else f"host-{name}-{generation}")
         self.disk = self._empty_disk()
-        self.incarnation = 1
-        """That of the cluster whose log is on the disk."""
         self.is_low_on_memory = False
         self.speed = DiskSpeed(world, world.random(f"speed-{self.disk_id.removeprefix('disk-')}"))
         self.station = cluster.wires.station(name)
@@ -71,9 +78,9 @@ class Host:
         disk.on_dark = lambda: world.after(0, self._fall_dark)
         return disk
 
-    def replace_disk(self, *, incarnation: int) -> None:
+    def replace_disk(self) -> None:
         """Give a machine that is off an empty disk, with which it joins a restored cluster."""
-        self.disk_id, self.incarnation = f"disk-{self.name}-of-{incarnation}", incarnation
+        self.disk_id, self.damage, self.refuses = f"disk-{self.name}-of-{self._cluster.incarnation}", None, False
         self.disk, self.book, self.founders = self._empty_disk(), None, None
 
     def _boot(self) -> ProcessClock:

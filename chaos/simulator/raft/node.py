@@ -6,27 +6,28 @@ A `RaftNode` is the log alone, and reports to the oracle. `chaos.simulator.nodes
 import asyncio
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from typing_extensions import override
 
-from garbagetruck.chaos.simulator.disk import PowerLoss
+from garbagetruck.chaos.simulator.disk import PowerLoss, SimulatedDisk
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.machine import MEMBERS_MARK, ChecksumMachine
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
-from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp, WireNetwork
+from garbagetruck.chaos.simulator.raft.tcp import NetworkInterface, SimulatedTcp, WireNetwork
 from garbagetruck.chaos.simulator.raft.threads import (
     DiskExecutor,
+    DiskSpeed,
     HandOffDelay,
     NodeThread,
     StartedLoop,
     WriterThread,
     as_thread,
 )
-from garbagetruck.chaos.simulator.world import RandomStream, World
+from garbagetruck.chaos.simulator.world import ProcessClock, RandomStream, World
 from garbagetruck.cluster.raft.errors import (
     ChangeRefused,
     ChangeUnknown,
@@ -42,17 +43,14 @@ from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.snapshots.format import Snapshots
 
-if TYPE_CHECKING:
-    from garbagetruck.chaos.simulator.raft.host import Host
-
 DATA_DIR = Path("/data")
 FOLDER = DATA_DIR / "raft"
 CLUSTER_ID = "simulated"
 
 
 @dataclass(slots=True)
-class Cluster:
-    """What all hosts share. A restore begins another log, and so replaces `oracle`."""
+class Surroundings:
+    """What all nodes share. A restore begins another log, and so replaces `oracle` and raises `incarnation`."""
 
     world: World
     wires: SimulatedTcp
@@ -60,11 +58,28 @@ class Cluster:
     settings: RaftSettings
     peer_wires: SimulatedTcp
     """The connections between the nodes' main loops."""
-    make_node: "Callable[[Host, Cluster, int], RaftNode]"
     hand_off_ms: tuple[float, float] = (0.0, 0.0)
     """What handing something over from the Raft thread to the main loop takes."""
-    hosts: "dict[str, Host]" = field(default_factory=dict)
-    """The latest host of each name."""
+    incarnation: int = 1
+
+
+class NodeHost(Protocol):
+    """What a node uses of its machine: see `host.Host`."""
+
+    name: str
+    generation: int
+    disk_id: str
+    founders: Sequence[str] | None
+    told: tuple[str, ...]
+    clock: ProcessClock
+    disk: SimulatedDisk
+    speed: DiskSpeed
+    station: NetworkInterface
+
+    def opened(self) -> None: ...
+    def refused(self, error: StorageRefused) -> None: ...
+    def exited(self, error: BaseException) -> None: ...
+    def note_members(self, names: tuple[str, ...], index: int) -> None: ...
 
 
 class SimulatedReplica(Replica):
@@ -129,7 +144,7 @@ class SimulatedReplica(Replica):
 class RaftNode(LogListener):
     """One node, from a start to its exit."""
 
-    def __init__(self, host: "Host", cluster: Cluster, number: int) -> None:
+    def __init__(self, host: NodeHost, cluster: Surroundings, number: int) -> None:
         self.name = host.name
         self.number = number
         self._host = host

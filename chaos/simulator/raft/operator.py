@@ -13,8 +13,8 @@ from functools import partial
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.raft.electorate import Electorate
-from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.raft.node import Cluster, RaftNode
+from garbagetruck.chaos.simulator.raft.host import Cluster, Host
+from garbagetruck.chaos.simulator.raft.node import RaftNode
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, Role, SealVoters
 
@@ -41,7 +41,7 @@ class MemberChange:
 class Operator:
     """Runs outside all processes. It adds to and removes from `hosts`, the cluster's machines."""
 
-    def __init__(self, cluster: Cluster, hosts: list[Host], electorate: Electorate, *, corrupts: bool = False) -> None:
+    def __init__(self, cluster: Cluster, hosts: list[Host], *, corrupts: bool = False) -> None:
         """With `corrupts`, it also damages disks now and then."""
         self._corrupts = corrupts
         self._suspects: list[Host] = []
@@ -51,7 +51,6 @@ class Operator:
         self._cluster = cluster
         self._world = cluster.world
         self._hosts = hosts
-        self._electorate = electorate
         self._chance = cluster.world.random("operator")
         self._is_hasty = self._chance.happens(0.5)
         self._tasks: list[MemberChange] = []
@@ -66,6 +65,10 @@ class Operator:
     def is_busy(self) -> bool:
         """Whether a change is unfinished."""
         return bool(self._tasks or self._suspects)
+
+    @property
+    def _electorate(self) -> Electorate:
+        return self._cluster.oracle.electorate
 
     def schedule(self, until_ms: int) -> None:
         """Begin changes until then; what is begun is ended later."""

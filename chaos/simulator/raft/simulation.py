@@ -7,8 +7,8 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.faults import Faults
-from garbagetruck.chaos.simulator.raft.host import Host
-from garbagetruck.chaos.simulator.raft.node import Cluster, RaftNode
+from garbagetruck.chaos.simulator.raft.host import Cluster, Host
+from garbagetruck.chaos.simulator.raft.node import RaftNode
 from garbagetruck.chaos.simulator.raft.operator import NAMES, Latecomer, Operator
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.refounding import Refounding
@@ -77,14 +77,14 @@ class RaftSimulation:
             world=self._world,
             network=network,
             hosts=self._hosts,
-            oracle=self._oracle,
+            oracle=lambda: self._oracle,
             only=only,
             never_calm=bool({*OPERATORS} & {*faults}),
         )
         by_chance = not faults and not self._faults.calm and self._world.random("members").happens(0.6)
         self._members_change = bool({*OPERATORS} & {*faults}) or by_chance
         corrupts = CORRUPT in faults or (by_chance and self._world.random("corrupt").happens(0.5))
-        self._operator = Operator(self._cluster, self._hosts, self._oracle.electorate, corrupts=corrupts)
+        self._operator = Operator(self._cluster, self._hosts, corrupts=corrupts)
         if ABSENTEE in faults:
             self._operator.rest_until(FAULTS_MS)
             self._operator.replace_all_but_last()
