@@ -45,6 +45,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   const [source, destination] = [block.place, place].map(locationOf);
   if (block.renamedTo === destination) return;
   block.requireThing("keepAs");
+  block.requireLease("keepAs");
   const found = await fs.stat(source);
   const isFolder = found.isDirectory();
   if (!isFolder && !found.isFile()) throw invalid("keepAs", `${source} is no file or folder; keep() it where it is`);

@@ -16,6 +16,7 @@ const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
 const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the acquire
 const WARNINGS_REMEMBERED_MAX = 1024;
+const KEEP_LEVEL = 10;
 const RETRY_MS_MAX = 1000;
 const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, so waiting may never end
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
@@ -61,7 +62,7 @@ class Leasing {
   }
 
   /** Without a `timeoutMs`, repeat a call through any outage. A close of the client waits for the present attempt. */
-  async patiently(attempt, timeoutMs) {
+  async #patiently(attempt, timeoutMs) {
     for (let delayMs = 50; ; delayMs = Math.min(2 * delayMs, RETRY_MS_MAX)) {
       try {
         return await this.thread.beforeClose(attempt());
@@ -73,11 +74,22 @@ class Leasing {
     }
   }
 
+  /** Whether nothing but this lease has a claim on the thing. A program would take GONE for its ticket's answer. */
+  async isAlone({ place, lease }, timeoutMs) {
+    const ask = () => this.call("FindOwner", { place, leaseId: lease.id }, timeoutMs);
+    const found = await this.#patiently(ask, timeoutMs).catch((error) => {
+      if (error.reason !== "GONE") throw error;
+      throw new GarbageTruckError("lost", `the lease on ${JSON.stringify(lease.resource)} is lost: ${error.message}`);
+    });
+    if (found.header.featureLevel >= KEEP_LEVEL) return found.isAlone;
+    throw new GarbageTruckError("refused", KEEP_TOO_OLD, { reason: "FEATURE_NOT_ENABLED" });
+  }
+
   /** Keep a thing without a lease. Returns its place as the nodes spell it. */
   async keep({ place, ticket, isDestination }, timeoutMs) {
     const request = { ...(ticket ? { ticket } : { place }), isDestination };
     const send = (holder) => this.call("Keep", { ...request, holder }, timeoutMs);
-    const answer = await this.patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
+    const answer = await this.#patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
     if (answer.token) this.thread.post("noteKeep", [{ place, ticket, earlierToken: answer.token }]);
     return answer.place;
   }

@@ -182,6 +182,8 @@ export interface HolderRecord {
   /** The time since it last acquired or renewed, and until its first lease expires, judged by a sample. */
   silentMs: number;
   remainingMs: number;
+  /** It has missed two renewals of a heartbeat. A holder of timers or tickets is never silent. */
+  isSilent: boolean;
 }
 
 export interface NamespaceRecord {

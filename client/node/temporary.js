@@ -224,11 +224,9 @@ class Block {
 
   /** Whether the block's lease is the only claim on the thing. */
   async isAlone(timeoutMs) {
-    const { lease, leasing, place } = this;
     this.requireLease("keepAs");
-    if (!lease || this.ticket || this.#hasHandedOver || this.isKept || this.#keeping) return false;
-    const ask = () => leasing.call("FindOwner", { place, leaseId: lease.id }, timeoutMs);
-    return (await leasing.patiently(ask, timeoutMs)).isAlone;
+    if (!this.lease || this.ticket || this.#hasHandedOver || this.isKept || this.#keeping) return false;
+    return this.leasing.isAlone(this, timeoutMs);
   }
 
   async handOver(ttl, options) {

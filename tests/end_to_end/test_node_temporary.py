@@ -578,10 +578,10 @@ async def test_i17_container_that_sees_no_root_is_told(run, cluster, folder, mou
     (folder / "untracked").touch()
     (tmp_path / "empty").mkdir()
     with cluster.client("maker") as truck, truck.temp_dir() as work:
-        under = mounted((work, tmp_path / "work"), (folder, tmp_path / "data"), (tmp_path / "empty", cluster.files))
+        under = mounted((work, tmp_path / "job"), (folder, tmp_path / "data"), (tmp_path / "empty", cluster.files))
         body = """
             const file = `${given.at}/data/untracked`;
-            say(await failure(use(`${given.at}/work`, say)));
+            say(await failure(use(`${given.at}/job`, say)));
             say(await failure(use(file, (thing) => thing.keep())));
             say(await use(file, (thing) => thing.lease));
             say(warnings);
@@ -667,6 +667,22 @@ async def test_keep_as_copies_what_others_may_need(run, folder):
     await run(body, folder=folder)
     expected = {"ticket": "ticket", "reader": "reader", "kept": "changednt", "permanent": "permanent"}
     assert {each.name: each.read_text() for each in folder.iterdir()} == expected
+
+
+async def test_i1_keep_as_renames_nothing_under_another_reader(started, cluster, folder):
+    """An operator has ended the block's lease, and its next heartbeat is far away."""
+    body = """await failure(tempFile({ ttlMs: 600000 }, async (file) => {
+        say([file, file.lease.id]);
+        await told();
+        await file.keepAs(`${given.folder}/result`);
+    }))"""
+    async with started(body, folder=folder) as running:
+        path, lease = await running.said()
+        with cluster.client("maker") as truck, truck.use(path) as read:
+            cluster.operator.release(lease, reason="a test")
+            running.tell()
+            await running.rest()
+            assert (read.path.exists(), (folder / "result").exists()) == (True, True)
 
 
 async def test_keep_as_refuses_and_changes_nothing(run, folder):
@@ -940,11 +956,13 @@ async def test_a_lost_lease_fails_the_block_and_spares_its_ticket(started, clust
     body = """say(await failure(takeOver(given.ticket, { ttlMs: 3000 }, async (file) => {
         say(file.lease.id);
         await once(file.lease, "lost");
-        for (const call of [file.keep(), file.handOver("1h")].map(failure)) say(await call);
+        const calls = [file.keep(), file.handOver("1h"), file.keepAs(`${file}-result`)];
+        for (const call of calls.map(failure)) say(await call);
+        say(await failure(file.endTicket()));
     })))"""
     async with started(body, "taker", ticket=ticket) as running:
         cluster.operator.release(await running.said(), on_behalf=True, reason="a test")
-        assert [each.split()[0] for each in await running.rest()] == ["lost"] * 3
+        assert [each.split()[0] for each in await running.rest()] == ["lost"] * 5
     assert (len(cluster.holders(path)), cluster.is_kept(path)) == (1, False)
 
 
