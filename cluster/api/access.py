@@ -382,7 +382,7 @@ async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Cou
             page = machine.leases(LeaseFilter(namespace.name), after or 0, size, machine.clock_ms)
             after = page.next_after
             for lease in page.items:
-                if (name := loser(lease.namespace, lease.holder)) is not None:
+                if lease.kind is not LeaseKind.TICKET and (name := loser(lease.namespace, lease.holder)) is not None:
                     leases[name][lease.holder] += 1
                     resource = machine.resource(lease.namespace, lease.resource)
                     if isinstance(resource, Resource) and machine.will_be_cleaned(resource):

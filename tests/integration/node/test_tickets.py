@@ -83,6 +83,13 @@ async def test_refused_renewal_of_a_ticket_places_no_hold(site):
         await eventually(lambda: not path.exists())
 
 
+async def test_check_of_grants_counts_no_ticket_as_stranded(site):
+    (narrower := site.place.folder / "narrower.toml").write_text(grant("app", "client", ["default"], cleanups=["*"]))
+    async with site.running():
+        await site.upload("1h")
+        assert "cannot be renewed" not in (await site.run(f"access check {narrower}")).output
+
+
 async def test_admin_releases_a_ticket_and_erases_its_thing(site):
     async with site.running():
         await site.run("namespace set default --grace-min 1h")
