@@ -250,6 +250,7 @@ class Temporary(ShortTracebacks, ABC):
         if self._renamed_to == places.path_of(destination):
             return
         self._require_thing("keep_as")
+        self._require_lease("keep_as")
         named = places.spelled_like(destination, typed)
         await KeepAs(
             source=self._entered_place(),

@@ -178,6 +178,7 @@ def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(admin, fol
 def test_lost_lease_keeps_nothing(admin, folder):
     with pytest.raises(garbagetruck.LeaseLost), temp_dir(ttl=1) as work:  # noqa: PT012
         admin.resources.forget(str(work), force=True, reason="test")
+        work.path.rmdir()
         until(work.lease.lost.is_set)
         work.keep_as(folder / "site")
     assert not contents(folder)
