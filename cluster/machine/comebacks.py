@@ -13,6 +13,7 @@ admits one lease at a time. While that place is free, it also admits the session
 
 from msgspec.structs import replace
 
+from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine import kinds
 from garbagetruck.cluster.machine.comeback_tables import Absence, Admission, Returning
@@ -121,7 +122,7 @@ def is_admitted(state: State, operation: AcquireLease | OpenSession) -> bool:
 def admits(state: State, namespace: str, ticket_id: str, resource: str | None) -> bool:
     """Whether the ticket admits a lease on this resource now. None asks for a session instead."""
     ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
-    if ticket is None or ticket.namespace != namespace or kinds.of(state, ticket) is not kinds.TICKET:
+    if ticket is None or ticket.namespace != namespace or kinds.of(state, ticket) is not TICKET:
         return False
     known = _admission(state, ticket_id)
     fits = len(known.session_ids) < SESSIONS_PER_TICKET_MAX if resource is None else ticket.resource == resource

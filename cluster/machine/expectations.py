@@ -8,6 +8,7 @@ answer.
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.kinds import HEARTBEAT, TICKET
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import kinds, obstacles, resources
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
@@ -44,9 +45,9 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
     leases = (state.leases.rows[each] for each in resource.leases)
     ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
-    if (of_lease := kinds.of(state, last)) is kinds.TICKET:
+    if (of_lease := kinds.of(state, last)) is TICKET:
         kind, event = Wait.TICKET, Wait.TICKET.words
-    elif of_lease is kinds.HEARTBEAT:
+    elif of_lease is HEARTBEAT:
         kind, event = Wait.LEASE, f"{last.holder} stops renewing its lease"
     else:
         kind, event = Wait.TIMER, f"the timer of {last.holder} ends"

@@ -10,13 +10,11 @@ restore stores that. To rewrite millions of leases in one entry would stop the c
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import LeaseKind, after_renewal, of_older_lease
+from garbagetruck.base.kinds import HEARTBEAT, TICKET, TIMER, LeaseKind, after_renewal, of_older_lease
 from garbagetruck.cluster.machine.model import UNRENEWED, EndedLease, Lease, Renewal
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.state import State
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
-HEARTBEAT, TIMER, TICKET = LeaseKind.HEARTBEAT, LeaseKind.TIMER, LeaseKind.TICKET
 _PROMISED = Renewal.PROMISED
 
 

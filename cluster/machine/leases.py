@@ -16,7 +16,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.base.kinds import HEARTBEAT_TTL_MS_MAX
+from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX, TICKET
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import (
     brakes,
@@ -32,7 +32,6 @@ from garbagetruck.cluster.machine import (
     transitions,
 )
 from garbagetruck.cluster.machine.indexes import TimerKind
-from garbagetruck.cluster.machine.kinds import HEARTBEAT, TICKET
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
     Cause,

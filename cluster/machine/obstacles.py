@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from itertools import chain, takewhile
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import brakes, keeps, kinds, resources, sentences
@@ -271,7 +272,7 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
 
 def _leased(state: State, leases: list[Lease]) -> Obstacle:
     counts, parts = Counter(kinds.of(state, each) for each in leases), []
-    if beating := counts.pop(kinds.HEARTBEAT, 0):
+    if beating := counts.pop(HEARTBEAT, 0):
         parts.append(f"{counted(beating, 'lease')}, until renewals stop")
     for kind, count in sorted(counts.items()):
         parts.append(f"{counted(count, kind)}, until {'it ends' if count == 1 else 'they end'}")

@@ -19,9 +19,13 @@ class LeaseKind(StrEnum):
     """It passes a thing to another program. Nobody renews it, and nobody relies on it without a lease of their own."""
 
 
+# Python 3.11 takes as long to look up an enum's member as to call a function.
+HEARTBEAT, TIMER, TICKET = LeaseKind.HEARTBEAT, LeaseKind.TIMER, LeaseKind.TICKET
+
+
 def after_renewal(ttl_ms: int) -> LeaseKind:
     """What a renewal makes of a lease that began as a timer."""
-    return LeaseKind.HEARTBEAT if ttl_ms <= HEARTBEAT_TTL_MS_MAX else LeaseKind.TIMER
+    return HEARTBEAT if ttl_ms <= HEARTBEAT_TTL_MS_MAX else TIMER
 
 
 def of_older_lease(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: bool = False) -> LeaseKind:
@@ -30,7 +34,7 @@ def of_older_lease(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: 
     Nothing else may infer a kind. `is_promised`: it has a session, or its holder said that it would renew it.
     """
     if holder == TICKET_HOLDER:
-        return LeaseKind.TICKET
+        return TICKET
     if is_promised:
-        return LeaseKind.HEARTBEAT
-    return after_renewal(ttl_ms) if was_renewed else LeaseKind.TIMER
+        return HEARTBEAT
+    return after_renewal(ttl_ms) if was_renewed else TIMER
