@@ -115,7 +115,7 @@ class Temporary(ShortTracebacks, ABC):
         """Those of the folders with a link that leads to the thing."""
         self._ticket = ""
         self._unawaited: list[str] = []
-        """The methods that were called under `async with`, and have not begun."""
+        """The methods that were called under `async with`, and have not begun; and a `keep_as` that has not ended."""
         self._renamed_to: Path | None = None
         self._is_part = self._ends_ticket = self._has_handed_over = self._owes_take_back = False
         self._is_async = self._is_open = self._is_kept = False
@@ -252,7 +252,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_thing("keep_as")
         self._require_lease("keep_as")
         named = places.spelled_like(destination, typed)
-        await KeepAs(
+        steps = KeepAs(
             source=self._entered_place(),
             destination=destination,
             mode=mode,
@@ -262,7 +262,12 @@ class Temporary(ShortTracebacks, ABC):
             temp_file=self._temp_file,
             on_disk=self._on_disk,
             note_rename=partial(setattr, self, "_renamed_to", places.path_of(destination)),
-        ).run()
+        )
+        self._unawaited.append("keep_as")  # another task must not end the ticket before the result is safe
+        try:
+            await steps.run()
+        finally:
+            self._unawaited.remove("keep_as")
 
     async def _is_alone(self, timeout: float | None) -> bool:
         self._require_lease("keep_as")
@@ -315,9 +320,8 @@ class Temporary(ShortTracebacks, ABC):
             if not lease.lost.is_set():
                 with suppress(Gone, ResourceNotFound, ResourceBeingCleaned):
                     return await self._leasing.hand_over(asked, timeout)
-                await self._session.beat_now(
-                    self._leasing.caller.within_s(timeout)
-                )  # a restore may have lost the lease
+                # A restore may have lost the lease.
+                await self._session.beat_now(self._leasing.caller.within_s(timeout))
             if lease.lost.is_set():
                 raise lease.loss()
             asked["generation"] = lease.generation

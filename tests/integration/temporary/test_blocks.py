@@ -568,6 +568,9 @@ async def test_ticket_stays_unless_the_result_is_kept(node, admin):
         async with use(ticket) as got:
             got.keep_as(node.files / "never").close()
             await got.end_ticket()
+    async with use(ticket) as got:
+        failures = await asyncio.gather(got.keep_as(file.path), got.end_ticket(), return_exceptions=True)
+        assert [type(each) for each in failures] == [garbagetruck.TargetInUse, RuntimeError]
     assert holders(admin, str(file)) == [TICKETS]
     async with use(ticket) as got:
         got.end_ticket().close()
