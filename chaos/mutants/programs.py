@@ -109,7 +109,7 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
 @mutant(
     guard="client: taking back names the generation",
     breaks="I14",
-    catcher=in_programs("upload", "duplicate", "cut_off", names="I14: .* then confirmed"),
+    catcher=in_programs("duplicate", "silence", names="I14: .* then confirmed"),
 )
 def taking_back_ignores_the_generation(patch: Patch) -> None:
     """A program that was cut off leases its resource anew, and confirms a file that was deleted meanwhile."""
@@ -142,7 +142,8 @@ def a_comeback_is_a_new_request(patch: Patch) -> None:
 @mutant(guard="the record of stores", breaks="I16", catcher=in_programs("reconfigure", "scratch", names="I16: "))
 def stores_are_not_compared(patch: Patch) -> None:
     """A node that starts with another place cleans there."""
-    patch.setattr(store_watch.StoreWatch, "compare", lambda self: None)
+    compare = vars(store_watch)["compare"]
+    patch.setattr(store_watch, "compare", lambda *given: replace(compare(*given), problem=""))
 
 
 @mutant(guard="keeps: other names", breaks="I14", catcher=in_programs("retract", "slow", names=DELETED_THOUGH_KEPT))

@@ -8,10 +8,8 @@ from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.operator import Operator
 from garbagetruck.chaos.simulator.programs.program import TTL_S, Application, Program
 
-OF_A_PROGRAM = ("cut_off", "crash", "close", "revoke", "refuse")
 CUTS = ("cut_off", "silence")
-RESETS = 0.5
-"""The share of cuts that also end the program's streams."""
+OF_A_PROGRAM = (*CUTS, "crash", "close", "revoke", "refuse")
 CANCEL = "cancel"
 
 LAST_S = (0.5 * TTL_S, 1.1 * TTL_S, 1.5 * TTL_S, 2.5 * TTL_S)
@@ -19,7 +17,7 @@ BETWEEN_S = (1.0, 5.0)
 """From one fault of a program to the next."""
 REVOKE_NS = 6 * NS_PER_S
 """How late an operator's command may take effect."""
-SILENT = 2 / 3
+SILENT = 1 / 2
 """The share of cuts in which the cluster does not hear the program."""
 
 
@@ -78,9 +76,9 @@ class ProgramFaults:
     # -- Each kind begins its fault, and returns what ends it ----------------------------------------------------------
 
     def cut_off(self, program: Program) -> Callable[[], None]:
-        """The program alone is silent, or gets no answers."""
+        """The program alone is silent, or gets no answers. Its streams stay open."""
         if self._chance.happens(SILENT):
-            return self.silence(program) if self._chance.happens(RESETS) else self._stop(program)
+            return self._stop(program)
         answers = {(host.name, program.name) for host in self._transport.hosts}
         self._network.conditions.cut.update(answers)
         return lambda: self._network.conditions.cut.difference_update(answers)
