@@ -109,6 +109,19 @@ def test_i15_a_deleted_thing_is_not_granted(oracle, violations, generation, is_w
     assert len(violations) == is_wrong
 
 
+@pytest.mark.parametrize(("began_ns", "is_wrong"), [(1, True), (3, False)])
+def test_i17_a_thing_in_use_is_not_gone(oracle, violations, began_ns, is_wrong):
+    oracle.blocks.append(Block("p1", [PHOTO], lambda: False, began_ns=began_ns))
+    oracle.called_gone(PHOTO, None, 2, "gone")
+    assert len(violations) == is_wrong
+
+
+@pytest.mark.parametrize(("deliveries", "is_wrong"), [(1, True), (2, False)])
+def test_i12_no_limit_refuses_a_ticket_once(oracle, violations, deliveries, is_wrong):
+    oracle.turned_away(Ticket(PHOTO, expires_ns=5, answered_ns=0, deliveries=deliveries), "an alarm")
+    assert len(violations) == is_wrong
+
+
 def test_i14_a_repeated_keep_outlasts_a_restore(oracle, violations):
     oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 2, outlasts_restore=lambda: True))
     oracle.restored(1, range(0))

@@ -29,6 +29,7 @@ class Block:
     is_excused: Callable[[], bool]
     session_id: str = ""
     """Of a temporary thing's lease."""
+    began_ns: int = 0
     is_void: bool = False
     """Whether a restore made the cluster forget that one of its things was deleted."""
 
@@ -119,6 +120,9 @@ class ApplicationOracle:
             is_promised = self._protects(replace(ticket, is_lost=False)) and not self.was_confirmed([thing])
         if is_promised and thing in self.existing:
             self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")
+        users = [each for each in self.blocks if thing in each.things and each.began_ns < asked_ns]
+        if ticket is None and thing in self.existing and not all(each.is_excused() for each in users):
+            self.fail(f"I17: {thing} is in use, and is called gone: {why}")
 
     def turned_away(self, ticket: Ticket, why: str) -> None:
         """An alarm or a quota has refused `take_over`. A ticket admits one lease, so only its first try counts."""

@@ -269,6 +269,7 @@ class Program:
 
     @contextmanager
     def running(self, block: Block, name: str) -> Iterator[None]:
+        block.began_ns = self.now_ns
         self.oracle.blocks.append(block)
         self.note(f"enters {name}")
         try:

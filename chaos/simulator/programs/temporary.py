@@ -26,8 +26,8 @@ from garbagetruck.client.temporary.blocks import AsyncTemporary
 PART = "/part"
 SLIPS = ("", "", "", "/")
 """What programs append to the name of their folder. The store keeps a doubled slash."""
-USED = (TEMPORARY, "previews/", "uploads/")
-"""Where `use` finds its things. `session.lease` makes those in the last two."""
+USED = (TEMPORARY, "previews/", "uploads/", "albums/")
+"""Where `use` finds its things. `session.lease` makes those in the last three."""
 LATEST = 6
 """Jobs choose among so many of the latest things and tickets. So a ticket arrives late, often, or never."""
 STEP_S = (0.0, 0.0, 0.1, 2.0)
