@@ -69,6 +69,8 @@ class LogCheck:
         lost_from_ns = min((at_ns for each, at_ns in self._applied_at.items() if each > index), default=now_ns)
         self._application.restored(lost_from_ns, lost_tokens)
         self._leases.began_again(lost_tokens)
+        if self._workers is not None:
+            self._workers.began_again()
         assert self.archive is not None, "it is restored from the storage"
         self.archive.began_again(cluster.incarnation, index + 1)
         cluster.oracle = cluster.oracle.after_restore(index + 1)

@@ -55,7 +55,7 @@ def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
     parts |= {MEMBERS} if CORRUPT in parts else set()
     idle = {kind for lane in LANES if not chance.happens(LANE_SHARE) for kind in lane}
     faults = [each for each in FAULTS if each in named] or [each for each in FAULTS if each not in idle]
-    impossible = {*((*OF_STORES, RESTORE) if WORKERS in parts else ()), *(() if STORAGE in parts else (RESTORE,))}
+    impossible = {*(OF_STORES if WORKERS in parts else ()), *(() if STORAGE in parts else (RESTORE,))}
     needs_peers = MEMBERS in parts or bool(named & {*OF_PEERS})
     return Plan(
         nodes=chance.choice([each for each in SIZES if len(each) > 1 or not needs_peers]),

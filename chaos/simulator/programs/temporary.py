@@ -95,6 +95,8 @@ async def _receive(program: Program, *, is_explicit: bool) -> None:
 async def keep_found(program: Program) -> None:
     """Keep a photo that nobody tracks, although a job may take its album for a temporary folder."""
     thing = program.new_name(program.shared_name("albums"))
+    if program.store.under_way and not program.application.by_workers:
+        return  # the nodes' handler relies on fencing in place of an embargo, and this write has no token
     program.store.write(thing, 0)
     async with program.truck.use(f"{BUCKET}/{thing}", ttl=TTL_S) as held:
         block = Block(program.name, [thing], lambda: True)  # a lease on the album makes it temporary

@@ -56,6 +56,10 @@ class WorkerOracle:
         elif event.token in self._failures_before:
             self._ended(event, _failures(machine, event) > self._failures_before.pop(event.token))
 
+    def began_again(self) -> None:
+        """A restored cluster cannot know whether a worker began a claim, so each counts as an attempt."""
+        self.asked_to_begin.update(self._failures_before)
+
     def fail(self, violation: str) -> None:
         self.application.fail(violation)
 
