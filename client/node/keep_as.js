@@ -2,7 +2,8 @@
 // It agrees with client/temporary/keep_as.py and results.py.
 //
 // 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
-// 2. A thing that only this block claims is renamed. Any other file is copied into a `tempFile`, which is renamed.
+// 2. A thing that this block has made, and alone claims, is renamed. Any other file is copied into a `tempFile`, which
+//    is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
 //
 // Whatever has not got its name yet has a lease, so nothing else is left. A result never is a hard link, because a
 // program that writes to the temporary name would then change the kept file.
@@ -18,6 +19,8 @@ const places = require("./places");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
+const OWNER_WRITES = 0o200;
+const DESCRIPTORS = "/proc/self/fd";
 const NOT_ALLOWED = ["EACCES", "EPERM"];
 const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
 const NO_BUCKET = "works only between paths, because a bucket cannot rename; copy it to its key with your own client";
@@ -31,7 +34,7 @@ function otherMount(source, destination) {
 }
 
 function sharedFolder(source) {
-  const problem = `${source} is a folder that is permanent, or has a ticket or another holder, so it cannot be renamed`;
+  const problem = `${source} is a folder that another block has made, or that has a ticket or another holder`;
   return invalid("keepAs", `${problem}; keep() it where it is, or copy it into a tempDir and keepAs that`);
 }
 
@@ -43,7 +46,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   }
   const { place, named } = await places.placeOfName(typed);
   const [source, destination] = [block.place, place].map(locationOf);
-  if (block.renamedTo === destination) return;
+  if (block.isRenamed && block.renamedTo === destination) return;
   block.requireThing("keepAs");
   block.requireLease("keepAs");
   const found = await fs.stat(source);
@@ -53,22 +56,36 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   await checkDestination(source, destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
+  if (!isAlone) await refuseIfBeingWritten(source);
+  if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const problem = await places.sightProblem(kept, place);
   if (problem) throw invalid("path", problem);
-  const copiedAfter = isFolder ? [] : NOT_ALLOWED; // this user cannot set the mode of another's file
-  const isReady = isAlone && (await prepare(source, destination, mode).catch(ignoring(...copiedAfter)));
+  if (isAlone) await prepare(source, destination, mode);
   // The disk may take long, so the cluster is asked again right before the rename.
-  if (isReady && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
+  if (isAlone && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
   else if (isFolder) throw sharedFolder(source);
-  else await copy(block, place, mode);
+  else await copy(block, place, mode, timeoutMs);
 }
 
 async function checkDestination(source, destination, isFolder) {
   if (!(await canRename(source, destination))) throw otherMount(source, destination);
+  await fs.access((await nearest(path.dirname(destination))).file, fs.constants.W_OK);
   if (isFolder && (await places.isThere(destination))) throw taken(destination);
   const found = await fs.stat(destination).catch(ignoring("ENOENT"));
   if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
+}
+
+/** A copy would lack what a stream has not written yet. Only Linux tells, by the mode of a descriptor's link. */
+async function refuseIfBeingWritten(file) {
+  const real = await fs.realpath(file);
+  for (const each of await fs.readdir(DESCRIPTORS).catch(() => [])) {
+    const link = `${DESCRIPTORS}/${each}`;
+    const found = (await fs.readlink(link).catch(() => {})) === real && (await fs.lstat(link).catch(() => {}));
+    if (found?.mode & OWNER_WRITES) {
+      throw invalid("keepAs", `${file} has to be copied, but is still open for writing; close it first`);
+    }
+  }
 }
 
 async function canRename(...files) {
@@ -78,19 +95,23 @@ async function canRename(...files) {
 }
 
 /** Into the first folder on the destination's mount in which this program may make a `tempFile`. */
-async function copy(block, place, mode) {
+async function copy(block, place, mode, timeoutMs) {
   const { leasing, place: own } = block;
   const [source, destination] = [own, place].map(locationOf);
   const inRoots = [place.root && path.dirname(destination), own.root && path.dirname(source), own.root];
   const problems = [];
-  for (const dir of new Set([...inRoots.filter(Boolean), process.env.GARBAGETRUCK_DIR])) {
+  // The default is first, because the copy's resource outlasts its rename, and would block an erasure around it.
+  const usual = process.env.GARBAGETRUCK_DIR;
+  for (const dir of new Set([usual, ...inRoots.filter(Boolean)])) {
+    if (dir?.startsWith(places.BUCKET_SCHEME)) continue;
     const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [] };
     try {
-      const made = await leasing.make(inner, dir, { prefix: ".", isFolder: false }).catch((error) => {
-        if (!REFUSES_COPY.test(error.reason ?? error.code)) throw error;
+      const make = () => leasing.make(inner, dir, { prefix: ".", isFolder: false });
+      const made = await leasing.patiently(make, timeoutMs).catch((error) => {
+        if ((dir !== usual || inRoots.includes(dir)) && !REFUSES_COPY.test(error.reason ?? error.code)) throw error;
         problems.push(error.message);
       });
-      const file = made && !isInBucket(made) && locationOf(made);
+      const file = made && locationOf(made);
       if (!file || !(await canRename(file, destination))) continue;
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
       await prepare(file, destination, mode);
@@ -100,7 +121,7 @@ async function copy(block, place, mode) {
     }
   }
   const problem = `${source} has to be copied, and no tempFile can be made on the mount of ${destination}`;
-  throw invalid("keepAs", [problem, ...problems.slice(0, 1)].join(": "));
+  throw invalid("keepAs", [problem, ...problems.slice(-1)].join(": "));
 }
 
 /** Give the result the mode and group that it has to have at the destination, and write it to the disk. */
@@ -109,10 +130,10 @@ async function prepare(result, destination, mode) {
   const replaced = await fs.stat(destination).catch(ignoring("ENOENT"));
   const { gid } = replaced ?? (parent.mode & SET_GROUP ? parent : own);
   if (gid !== own.gid) await fs.chown(result, -1, gid).catch(ignoring(...NOT_ALLOWED));
+  const tolerated = mode === undefined || mode === null ? NOT_ALLOWED : []; // some storage sets all modes itself
   mode ??= replaced ? replaced.mode & PERMISSIONS : (own.isDirectory() ? 0o777 : 0o666) & ~(await umask());
   if (own.isDirectory()) await syncWithin(result);
-  await sync(result, mode | (own.isDirectory() ? own.mode & SET_GROUP : 0));
-  return true;
+  await sync(result, mode | (own.isDirectory() ? own.mode & SET_GROUP : 0), tolerated);
 }
 
 /** Linux tells it. Elsewhere Node.js has to set it for a moment. */
@@ -131,12 +152,12 @@ async function syncWithin(folder) {
 }
 
 /** The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write. */
-async function sync(name, mode) {
+async function sync(name, mode, tolerated) {
   const isWindows = process.platform === "win32";
   if (isWindows && (await fs.stat(name)).isDirectory()) return;
   const file = await fs.open(name, isWindows ? "r+" : "r");
   try {
-    if (mode !== undefined) await file.chmod(mode);
+    if (mode !== undefined) await file.chmod(mode).catch(ignoring(...tolerated));
     await file.sync();
   } finally {
     await file.close();
@@ -147,14 +168,17 @@ async function sync(name, mode) {
 async function rename(block, result, place, renamedTo) {
   const destination = locationOf(place);
   const present = (await nearest(path.dirname(destination))).file;
-  // A rename would replace an empty folder.
-  if ((await fs.stat(result)).isDirectory() && (await places.isThere(destination))) throw taken(destination);
+  const own = await fs.stat(result);
+  if (own.isDirectory() && (await places.isThere(destination))) throw taken(destination); // it may be an empty folder
+  const isReadOnly = own.isDirectory() && !(own.mode & OWNER_WRITES); // such a folder cannot get another parent
+  if (isReadOnly) await fs.chmod(result, own.mode | OWNER_WRITES);
   const move = () => (block.requireLease("keepAs"), fs.rename(result, destination));
   await places.withParents(destination, move, Boolean(place.root)).catch((error) => {
     if (error.code === "EXDEV") throw otherMount(result, destination);
     throw error.code === "ENOTEMPTY" ? taken(destination) : error;
   });
-  block.renamedTo = renamedTo;
+  if (renamedTo) block.renamedTo = renamedTo;
+  if (isReadOnly) await fs.chmod(destination, own.mode);
   const folders = places.upwards(path.dirname(destination)).filter((each) => each.length >= present.length);
   for (const each of folders) await sync(each).catch(ignoring(...NOT_ALLOWED)); // it may allow writing, but not reading
 }

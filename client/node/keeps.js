@@ -15,29 +15,26 @@ function noteKeep(kept) {
   if (keeps.unshift(kept) > RELEASES_REMEMBERED_MAX) keeps.pop();
 }
 
-/** Go back from the latest, until the backup had a whole batch. Returns after one pass; what failed is repeated. */
+/** Go back from the latest. Returns after one pass; what failed is repeated. */
 async function repeatKeeps(left = [...keeps], failures = 0) {
   const failed = [];
   for (const some of chunks(left, REPEATS_AT_ONCE_MAX)) {
-    const lacked = await Promise.all(some.map((each) => repeat(each).catch(() => failed.push(each))));
-    if (!lacked.some(Boolean)) break;
+    await Promise.all(some.map((each) => repeat(each).catch(() => failed.push(each))));
   }
   if (failed.length) later(failures, (count) => repeatKeeps(failed, count));
 }
 
-/** Whether the backup may have lacked it. If the ticket is lost, too, the thing is named by its place. */
+/** The node repeats it only if the backup lacked it. If the ticket is lost, too, the thing is named by its place. */
 async function repeat(kept, { place, ticket, ...earlier } = kept) {
   try {
     const request = { ...earlier, ...(ticket ? { ticket } : { place }), holder: await temporaryHolder() };
     const { message } = await call("TemporaryService.Keep", request);
     if (message.token) Object.assign(kept, { earlierToken: message.token, earlierLeaseId: "" });
-    return Boolean(message.place);
   } catch (error) {
-    if (isTooOld(error)) return false;
+    if (isTooOld(error)) return;
     if (!isLasting(error)) throw error;
-    if (ticket) return repeat(kept, { place, ...earlier });
-    warn(`a restore may have lost a keep, which cannot be repeated: ${error.message}`);
-    return true;
+    if (ticket) await repeat(kept, { place, ...earlier });
+    else warn(`a restore may have lost a keep, which cannot be repeated: ${error.message}`);
   }
 }
 

@@ -41,6 +41,8 @@ class Leasing {
   /** By TTL: `{ opened, blocks }`, the promise of a session and the blocks that use it. */
   #sessions = new Map();
   #warned = new Set();
+  /** Those whose body runs. */
+  blocks = new Set();
 
   constructor(thread) {
     this.thread = thread;
@@ -62,7 +64,7 @@ class Leasing {
   }
 
   /** Without a `timeoutMs`, repeat a call through any outage. A close of the client waits for the present attempt. */
-  async #patiently(attempt, timeoutMs) {
+  async patiently(attempt, timeoutMs) {
     for (let delayMs = 50; ; delayMs = Math.min(2 * delayMs, RETRY_MS_MAX)) {
       try {
         return await this.thread.beforeClose(attempt());
@@ -77,7 +79,7 @@ class Leasing {
   /** Whether nothing but this lease has a claim on the thing. A program would take GONE for its ticket's answer. */
   async isAlone({ place, lease }, timeoutMs) {
     const ask = () => this.call("FindOwner", { place, leaseId: lease.id }, timeoutMs);
-    const found = await this.#patiently(ask, timeoutMs).catch((error) => {
+    const found = await this.patiently(ask, timeoutMs).catch((error) => {
       if (error.reason !== "GONE") throw error;
       throw new GarbageTruckError("lost", `the lease on ${JSON.stringify(lease.resource)} is lost: ${error.message}`);
     });
@@ -89,7 +91,7 @@ class Leasing {
   async keep({ place, ticket, isDestination }, timeoutMs) {
     const request = { ...(ticket ? { ticket } : { place }), isDestination };
     const send = (holder) => this.call("Keep", { ...request, holder }, timeoutMs);
-    const answer = await this.#patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
+    const answer = await this.patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
     if (answer.token) this.thread.post("noteKeep", [{ place, ticket, earlierToken: answer.token }]);
     return answer.place;
   }
@@ -122,6 +124,7 @@ class Leasing {
     const name = [prefix, drawName(), suffix, nameParameter === "prefix" ? "/" : ""].join("");
     const place = { ...folder.place, path: cleanup.parameters[nameParameter] + name };
     const own = { ...cleanup.parameters, [nameParameter]: place.path, handler: cleanup.handler };
+    block.mayRename = true;
     await this.#acquire(block, resourcePrefix + name, { cleanup: own, root: places.seenRoot(place) });
     if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode ?? undefined, isFolder);
     return place;
@@ -135,9 +138,7 @@ class Leasing {
       const place = await places.placeOf(each);
       if (place.root || places.DRAWN_NAME.test(`${place.path} ${place.mount}`)) await this.#protect(block, place);
     }
-    const place = await this.#protect(block, await places.placeOf(real));
-    block.isPart ||= block.leases.length > 0 && !block.lease;
-    return place;
+    return this.#protect(block, await places.placeOf(real));
   }
 
   /** Lease the owner of a place, or of the ticket's thing, if it has one. */
@@ -155,6 +156,10 @@ class Leasing {
         const text = `${location} ${ticket ? "was removed" : NOT_THERE}`;
         throw new GarbageTruckError("refused", text, { reason: "GONE" });
       }
+      if (!resource && !found.isKept && !doubt && this.#liesInOpenBlock(location)) {
+        const text = `the lease on ${location} is lost, so a cleanup may have deleted a part of it`;
+        throw new GarbageTruckError("lost", text);
+      }
       try {
         if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket });
         if (found.ticketWasUsed) emitWarning(`the ticket of ${location} ${USED_BEFORE}`);
@@ -164,6 +169,12 @@ class Leasing {
         if (looks === LOOK_UPS_MAX || !isGone(error)) throw error;
       }
     }
+  }
+
+  /** Whether another block relies on a lease of this thing, or of a folder above it. */
+  #liesInOpenBlock(location) {
+    const isAround = ({ place }) => `${location}/`.startsWith(places.locationOf(place).replace(/\/?$/, "/"));
+    return [...this.blocks].some((each) => each.lease && !each.isKept && isAround(each));
   }
 
   async #acquire(block, resource, fields) {
@@ -198,6 +209,7 @@ class Leasing {
 
   /** End the leases of a block, except those that a keep or a loss has ended. */
   async end(block) {
+    this.blocks.delete(block);
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
     const results = await Promise.allSettled(held.map((each) => leave(each, {})));
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);

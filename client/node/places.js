@@ -115,7 +115,7 @@ async function placeOf(location) {
   if (!mount) return place;
   const named = mount.folder === "/" ? mount.source : `${mount.source}[${mount.folder}]`;
   const isInSight = !DRAWN_NAME.test(`${named} ${others.at(-1)}`) && (widest.isWhole || widest.point === "/");
-  return isInSight ? place : { ...place, mount: escaped(named) };
+  return isInSight ? place : { ...place, mount: escaped(named), mountPoint: escaped(widest.point) };
 }
 
 /** A link is a thing of its own, also if it leads to a root. */

@@ -7,6 +7,7 @@
 "use strict";
 
 const { randomBytes } = require("node:crypto");
+const { lstatSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
@@ -71,9 +72,10 @@ class Block {
   isKept = false;
   place;
   renamedTo;
+  /** This block has made the thing, and has neither kept it nor handed it over. */
+  mayRename = false;
   #isOpen = false;
   #isAborted = false;
-  #hasHandedOver = false;
   #calls = [];
   #keeping;
   /** Resolves when the latest `keepAs` has ended. Later calls wait for it, because it may rename the thing. */
@@ -114,22 +116,18 @@ class Block {
       await this.#end().catch(() => {}); // the first error matters more
       throw error;
     }
-    await this.#end().catch((error) => this.#isMoved || Promise.reject(error));
+    await this.#end().catch((error) => this.renamedTo || Promise.reject(error));
     return result;
-  }
-
-  /** Whether `keepAs` has renamed all that the leases protect, so that their loss does no harm. */
-  get #isMoved() {
-    return Boolean(this.renamedTo) && !this.isPart;
   }
 
   #requireAll(signal) {
     signal?.throwIfAborted();
-    if (!this.#isMoved) for (const each of this.leases) each.signal.throwIfAborted();
+    if (!this.renamedTo) for (const each of this.leases) each.signal.throwIfAborted();
   }
 
   async #runBody(body, signal) {
     this.#isOpen = true;
+    this.leasing.blocks.add(this);
     const [ran] = await Promise.allSettled([body(new Temporary(this))]);
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
@@ -166,8 +164,13 @@ class Block {
     return this.#calls.filter(({ call }) => !call.isOver || !call.isWatched).map(({ failure }) => failure);
   }
 
+  /** A program may write the temporary name anew, as for the next checkpoint. */
+  get isRenamed() {
+    return Boolean(this.renamedTo) && !lstatSync(locationOf(this.place), { throwIfNoEntry: false });
+  }
+
   requireThing(method) {
-    if (this.renamedTo) throw invalid(method, `keepAs has renamed it; call use(${inspect(this.renamedTo)}, …)`);
+    if (this.isRenamed) throw invalid(method, `keepAs has renamed it; call use(${inspect(this.renamedTo)}, …)`);
   }
 
   requireLease(method) {
@@ -187,6 +190,7 @@ class Block {
     this.requireThing("keep");
     if (this.isKept) return;
     if (this.isPart) throw invalid("keep", `${location} is a part of a leased folder; keep that, or use keepAs`);
+    this.mayRename = false;
     this.#keeping ??= (this.lease ? this.leasing.thread.beforeClose(this.#keepByLease()) : this.#keepByTarget())
       .then(() => void (this.isKept = true))
       .finally(() => (this.#keeping = undefined));
@@ -225,8 +229,7 @@ class Block {
   /** Whether the block's lease is the only claim on the thing. */
   async isAlone(timeoutMs) {
     this.requireLease("keepAs");
-    if (!this.lease || this.ticket || this.#hasHandedOver || this.isKept || this.#keeping) return false;
-    return this.leasing.isAlone(this, timeoutMs);
+    return this.mayRename && this.leasing.isAlone(this, timeoutMs);
   }
 
   async handOver(ttl, options) {
@@ -236,7 +239,7 @@ class Block {
     if (COUNT[1](ttl)) this.leasing.warnOnce("ttl", `handOver(${ttl}) means ${ttl / 1000} s; ${BARE_NUMBER}`);
     this.requireThing("handOver");
     this.#requireCaller("handOver", "no ticket is made");
-    this.#hasHandedOver = true;
+    this.mayRename = false;
     let ticket;
     try {
       ticket = await this.#makeTicket(request, timeoutMs);
@@ -346,7 +349,8 @@ function textOf(given) {
 
 /** Also one that is cut short, or has quotes around it. The node then says what is wrong with it. */
 async function isTicket(text) {
-  return TICKET_FORM.test(text.trim()) || (text.includes("gtt_") && !/[/\\]/.test(text) && !(await isThere(text)));
+  const isLikeOne = (text.includes("gtt_") && !/[/\\]/.test(text)) || /^[{[(].*gtt_[\w-]{40}/s.test(text);
+  return TICKET_FORM.test(text.trim()) || (isLikeOne && !(await isThere(text)));
 }
 
 /** The body comes last, and the options before it may be left out. */

@@ -75,8 +75,8 @@ class Registration:
         self.stream = Stream(caller, state)
         self.owed: list[Callable[[float], Awaitable[object]]] = []
         """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
-        self.on_restore: Callable[[], None] = lambda: None
-        """Called once a restored cluster has the session's leases again."""
+        self.on_incarnation: Callable[[int], None] = lambda _: None
+        """Gets the incarnation's number when the session opens, and when a restored cluster has its leases again."""
         self._recovery = self._recovery_into("")
         self._complete_in = ("", UNKNOWN_INCARNATION)
         """The session id and the incarnation that last had every lease."""
@@ -111,6 +111,7 @@ class Registration:
         self._complete_in = (self.session_id, incarnation_of_answer(answer.message))
         self._state.note_renewal(answer.first_sent_ns, answer.message.session.remaining_ms)
         self.stream.follow(self.session_id)
+        self.on_incarnation(self._complete_in[1].number)
 
     def _recovery_into(self, session_id: str) -> Recovery:
         return Recovery(
@@ -146,7 +147,7 @@ class Registration:
                     continue
                 if incarnation.follows(self._complete_in[1]):
                     await self._repeat_releases()
-                    self.on_restore()
+                    self.on_incarnation(incarnation.number)
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
             self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
             self.stream.follow(self.session_id)

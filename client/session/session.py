@@ -50,7 +50,7 @@ logger = logger_of("session")
     "is_idle",
     "is_keeping",
     "note_ticket",
-    "on_restore",
+    "on_incarnation",
     "owe",
     "skip",
 )
@@ -210,8 +210,8 @@ class Session(Openable):
         self._registration.owed.append(call)
         self._state.hurry()
 
-    def on_restore(self, call: Callable[[], None]) -> None:
-        self._registration.on_restore = call
+    def on_incarnation(self, call: Callable[[int], None]) -> None:
+        self._registration.on_incarnation = call
 
     @property
     def is_idle(self) -> bool:

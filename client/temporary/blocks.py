@@ -47,7 +47,7 @@ from garbagetruck.client.lease import Lease
 from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
-from garbagetruck.client.session.holdings import Block
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
 from garbagetruck.client.temporary import places, results
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
@@ -117,7 +117,9 @@ class Temporary(ShortTracebacks, ABC):
         self._unawaited: list[str] = []
         """The methods that were called under `async with`, and have not begun; and a `keep_as` that has not ended."""
         self._renamed_to: Path | None = None
-        self._is_part = self._ends_ticket = self._has_handed_over = self._owes_take_back = False
+        self._may_rename = False
+        """This block has made the thing, and has neither kept it nor handed it over."""
+        self._is_part = self._ends_ticket = self._owes_take_back = False
         self._is_async = self._is_open = self._is_kept = False
 
     @property
@@ -189,6 +191,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_thing("keep")
         if self._is_part and not self._is_kept:
             raise invalid("keep", f"{self} is a part of a leased folder; keep that, or use keep_as")
+        self._may_rename = False
         return cast("None", self._call("keep", partial(self._keep_and_look, timeout)))
 
     async def _keep_and_look(self, timeout: float | None) -> None:
@@ -223,13 +226,14 @@ class Temporary(ShortTracebacks, ABC):
             raise
         finally:
             if not is_refused:  # the session goes on sending a keep whose caller has stopped waiting
-                self._leasing.note_keep(self._entered_place(), self._ticket, lease.fencing_token, lease.id)
+                self._leasing.keeps.note(self._entered_place(), self._ticket, lease.fencing_token, lease.id)
 
     def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
         """Make it permanent under this name, and replace the file there atomically and durably.
 
-        It is renamed if this block alone holds it. Otherwise a file is copied, and a folder is refused. Without `mode`
-        the result has the replaced file's mode, or the umask's. This waits through any outage, or for `timeout`.
+        It is renamed if this block has made it, and alone holds it. Otherwise a file is copied, and a folder is
+        refused. Without `mode` the result has the replaced file's mode, or the umask's. This waits through any outage,
+        or for `timeout`.
 
         Raises `TargetInUse`, `TargetOverlaps` or `ResourceBeingCleaned` if a cleanup would delete `path`,
         `InvalidArgument` for a bucket or another mount, `FileExistsError` if the name of a folder is taken, and
@@ -247,11 +251,13 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _keep_as(self, typed: Path, mode: int | None, timeout: float | None) -> None:
         destination = places.place_of_name(typed)
-        if self._renamed_to == places.path_of(destination):
+        if self._is_renamed() and self._renamed_to == places.path_of(destination):
             return
         self._require_thing("keep_as")
         self._require_lease("keep_as")
         named = places.spelled_like(destination, typed)
+        if self._entered_place().root:  # it is on the same mount, and no root lies within another
+            named.mount_point = ""
         steps = KeepAs(
             source=self._entered_place(),
             destination=destination,
@@ -259,7 +265,7 @@ class Temporary(ShortTracebacks, ABC):
             record_keep=lambda: self._run(self._leasing.keep(named, "", timeout, is_destination=True)),
             is_alone=partial(self._is_alone, timeout),
             require_lease=partial(self._require_lease, "keep_as"),
-            temp_file=self._temp_file,
+            temp_file=partial(self._temp_file, timeout=timeout),
             on_disk=self._on_disk,
             note_rename=partial(setattr, self, "_renamed_to", places.path_of(destination)),
         )
@@ -271,18 +277,24 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _is_alone(self, timeout: float | None) -> bool:
         self._require_lease("keep_as")
-        if self._block is None or self._ticket or self._has_handed_over or self._is_kept:
+        if self._block is None or not self._may_rename:
             return False
-        return await self._run(self._leasing.is_alone(self._entered_place(), self._block.lease, timeout))
+        is_alone = await self._run(self._leasing.is_alone(self._entered_place(), self._block.lease, timeout))
+        return is_alone and self._may_rename  # another task may have handed it over meanwhile
 
     @asynccontextmanager
-    async def _temp_file(self, folder: str | None) -> AsyncIterator[Path]:
+    async def _temp_file(self, folder: str | None, timeout: float | None) -> AsyncIterator[Path]:
         terms = Terms(None, self._terms.ttl, self._terms.labels)
-        file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
-        await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
+        while True:
+            file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
+            try:
+                await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
+                break
+            except GarbageTruckError as error:
+                if not self._leasing.waits_after(error, timeout):
+                    raise
+            await self._run(asyncio.sleep(KEEP_RETRY_S_MAX))
         try:
-            if places.is_in_bucket(file._entered_place()):  # noqa: SLF001
-                raise invalid("dir", "GARBAGETRUCK_DIR names a bucket")
             yield file.path
         finally:
             with suppress(GarbageTruckError):  # a file that got its name does not depend on that lease any more
@@ -297,6 +309,7 @@ class Temporary(ShortTracebacks, ABC):
         or is cancelled, the ticket that it may have made is ended, so just call it again.
         """
         self._require_thing("hand_over")
+        self._may_rename = False
         return cast("str", self._call("hand_over", partial(self._hand_over, milliseconds(ttl, "ttl"), timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
@@ -304,7 +317,6 @@ class Temporary(ShortTracebacks, ABC):
         asked = self._leasing.ticket_request(
             self._entered_place(), self._ticket, lease.generation if lease else 0, ttl_ms
         )
-        self._has_handed_over = True
         try:
             return await self._run(self._make_ticket(lease, asked, timeout))
         except (Refused, Unavailable, LeaseLost):
@@ -368,10 +380,13 @@ class Temporary(ShortTracebacks, ABC):
 
     def _require_thing(self, method: str) -> None:
         self._require_open(method)
-        if self._renamed_to is not None:
-            raise invalid(
-                method, f"keep_as has renamed {self}; write `with garbagetruck.use({str(self._renamed_to)!r})`"
-            )
+        if self._is_renamed():
+            remedy = f"write `with garbagetruck.use({str(self._renamed_to)!r})`"
+            raise invalid(method, f"keep_as has renamed {self}; {remedy}")
+
+    def _is_renamed(self) -> bool:
+        """A program may write the temporary name anew, as for the next checkpoint."""
+        return self._renamed_to is not None and places.is_missing(self._entered_place())
 
     def _require_lease(self, method: str) -> None:
         self._require_open(method)
@@ -432,6 +447,7 @@ class Temporary(ShortTracebacks, ABC):
         if hasattr(self, "_leasing"):
             raise RuntimeError("it serves one block; for another, make a new one, or write `garbagetruck.use(it)`")
         self._leasing, self._is_async = self._borrow(self), is_async
+        self._leasing.blocks.add(self)
         try:
             self._place, self._is_open = await self._begin(), True
         except BaseException:
@@ -439,6 +455,11 @@ class Temporary(ShortTracebacks, ABC):
                 block.abandon()
             self._leasing.blocks.discard(self)
             raise
+
+    def _lies_in_open_block(self, location: str) -> bool:
+        """Whether another block of this client relies on a lease of this thing, or of a folder above it."""
+        leased = (each for each in self._leasing.blocks.copy() if each._is_open and each._block and not each._is_kept)  # noqa: SLF001
+        return any(f"{location}/".startswith(f"{str(each).removesuffix('/')}/") for each in leased)
 
     @abstractmethod
     async def _begin(self) -> Place:
@@ -479,7 +500,7 @@ class Temporary(ShortTracebacks, ABC):
             try:
                 await _leave_all(self._blocks(), error)
             except LeaseLost:
-                if self._renamed_to is None or self._is_part:
+                if self._renamed_to is None:
                     raise
             finally:
                 self._leasing.blocks.discard(self)
@@ -511,7 +532,7 @@ class New(Temporary):
         _check_mode(mode)
         self._folder = (os.environ.get("GARBAGETRUCK_DIR") or None) if folder is None else folder
         self._affixes = (_affix("prefix", prefix), _affix("suffix", suffix))
-        self._mode, self._is_folder = mode, is_folder
+        self._mode, self._is_folder, self._may_rename = mode, is_folder, True
 
     @override
     async def _begin(self) -> Place:
@@ -554,6 +575,7 @@ class Existing(Temporary):
         super().__init__(borrow, terms)
         self._location, self._ends_ticket = str(named) if isinstance(named, Temporary) else named, takes_over
         text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
+        text = str(text) if isinstance(text, Path) and not takes_over else text
         if isinstance(text, str) and (takes_over or _is_ticket(text)):
             self._ticket = text.strip()
         if takes_over and not self._ticket:
@@ -566,9 +588,7 @@ class Existing(Temporary):
         for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
             await self._protect(passed)
             self._blocks_on_the_way, self._block = self._blocks(), None
-        found = await self._protect(places.place_of(places.resolved(self._location, "path")))
-        self._is_part |= bool(self._blocks_on_the_way) and self._block is None
-        return found.place
+        return (await self._protect(places.place_of(places.resolved(self._location, "path")))).place
 
     async def _protect(self, asked: Place | None) -> FindOwnerResponse:
         """Lease the owner of a place, or of the ticket's thing, if it has one."""
@@ -581,6 +601,8 @@ class Existing(Temporary):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
                 raise Gone(f"{location} {'was removed' if self._ticket else NOT_THERE}", reason="GONE")
+            if not (found.resource or found.is_kept or found.doubt) and self._lies_in_open_block(location):
+                raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
                 if found.resource:
                     await self._acquire(found.resource, existing=True, generation=found.generation, ticket=self._ticket)
@@ -594,8 +616,9 @@ class Existing(Temporary):
 
 def _is_ticket(text: str) -> bool:
     """Also one that is cut short, or has quotes around it. The node then says what is wrong with it."""
-    is_like_one = TICKET_PREFIX in text and "/" not in text and os.sep not in text and not os.path.lexists(text)
-    return is_like_one or bool(TICKET.fullmatch(text.strip()))
+    is_name = TICKET_PREFIX in text and "/" not in text and os.sep not in text
+    is_in_message = text.startswith(("{", "[", "(")) and TICKET.search(text)
+    return bool(((is_name or is_in_message) and not os.path.lexists(text)) or TICKET.fullmatch(text.strip()))
 
 
 def _affix(field: str, text: object) -> str:

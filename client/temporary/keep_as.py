@@ -1,11 +1,13 @@
 """The steps of `keep_as`. A program that is killed between any two leaves the old or the new content at the name.
 
 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
-2. A thing that only this block claims is renamed. Any other file is copied into a `temp_file`, which is renamed.
+2. A thing that this block has made, and alone claims, is renamed. Any other file is copied into a `temp_file`, which is
+   renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
 
 Whatever has not got its name yet has a lease, so nothing else is left.
 """
 
+import os
 import stat
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
@@ -13,9 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, invalid
+from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, invalid
 from garbagetruck.client.temporary import places, results
 from garbagetruck.v1.temporary_pb2 import Place
+
+UNUSABLE = (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError)
+"""What a folder raises in which this program may make no `temp_file`. The default may fail in other ways, too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,25 +49,18 @@ class KeepAs:
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
             raise _shared_folder(source)
+        if not is_alone:
+            results.refuse_if_being_written(source)
         if problem := places.sight_problem(await self.record_keep(), self.destination):
             raise invalid("path", problem)
-        # The disk may take long, so the cluster is asked again right before the rename.
-        if is_alone and await self._prepare_own(source, is_folder=is_folder) and await self.is_alone():
+        if is_alone:
+            await self.on_disk(results.prepare, source, destination, self.mode)
+        if is_alone and await self.is_alone():  # the disk may take long, so the cluster is asked again
             await self._rename(source, self.note_rename)
         elif is_folder:
             raise _shared_folder(source)
         else:
             await self._copy(source)
-
-    async def _prepare_own(self, source: Path, *, is_folder: bool) -> bool:
-        """False for another user's file, whose mode this one cannot set."""
-        try:
-            await self.on_disk(results.prepare, source, places.path_of(self.destination), self.mode)
-        except PermissionError:
-            if is_folder:
-                raise
-            return False
-        return True
 
     async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
         self.require_lease()
@@ -73,11 +72,15 @@ class KeepAs:
         """Into the first folder on the destination's mount in which this program may make a `temp_file`."""
         destination, problems = places.path_of(self.destination), []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
-        for folder in (*dict.fromkeys(str(each) for each in in_roots if each), None):
+        # The default is first, because the copy's resource outlasts its rename, and would block an erasure around it.
+        default = [] if os.environ.get("GARBAGETRUCK_DIR", "").startswith(BUCKET_SCHEME) else [None]
+        for folder in (*default, *dict.fromkeys(str(each) for each in in_roots if each)):
             async with AsyncExitStack() as stack:
                 try:
                     copy = await stack.enter_async_context(self.temp_file(folder))
-                except (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError) as error:
+                except (InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, OSError) as error:
+                    if folder and not isinstance(error, UNUSABLE):
+                        raise
                     problems.append(str(error))
                     continue
                 if results.is_on_same_mount(copy, destination):
@@ -85,9 +88,9 @@ class KeepAs:
                     await self.on_disk(results.prepare, copy, destination, self.mode)
                     return await self._rename(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
-        raise invalid("keep_as", ": ".join((problem, *problems[:1])))
+        raise invalid("keep_as", ": ".join((problem, *problems[-1:])))
 
 
 def _shared_folder(source: Path) -> InvalidArgument:
-    problem = f"{source} is a folder that is permanent, or has a ticket or another holder, so it cannot be renamed"
+    problem = f"{source} is a folder that another block has made, or that has a ticket or another holder"
     return invalid("keep_as", f"{problem}; keep() it where it is, or copy it into a temp_dir and keep_as that")

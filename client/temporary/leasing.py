@@ -6,7 +6,6 @@ Coroutines run on the client's thread.
 
 import asyncio
 import socket
-from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import nullcontext, suppress
 from copy import copy
@@ -23,13 +22,10 @@ from garbagetruck.client.errors import (
     GarbageTruckError,
     Gone,
     LeaseLost,
-    MemoryLow,
     Refused,
     SessionEnded,
     SessionLost,
     SessionNotFound,
-    StorageLow,
-    Unauthenticated,
     Unavailable,
 )
 from garbagetruck.client.lease import Lease
@@ -37,7 +33,7 @@ from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, NO_ANSWER, Block, read_failure
-from garbagetruck.client.session.leaked_leases import RELEASES_REMEMBERED_MAX
+from garbagetruck.client.temporary.keeps import PASSING, Keeps
 from garbagetruck.client.world import user_at_host
 from garbagetruck.v1.temporary_pb2 import (
     EndTicketRequest,
@@ -64,11 +60,8 @@ UNWANTED_TICKET_MS = 60_000
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every node; upgrade the cluster"
-REPEATS_AT_ONCE_MAX = 16
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The cluster answers, so waiting may never end."""
-PASSING = (StorageLow, MemoryLow, Unauthenticated)
-"""Refusals after which an owed call is repeated."""
 DOUBTS_REMEMBERED_MAX = 1_024
 
 logger = logger_of("temporary")
@@ -86,13 +79,12 @@ class Leasing:
 
     def __init__(self, caller: Caller, leases: Leases) -> None:
         self.caller = caller
-        self.blocks: set[object] = set()
-        """The open blocks of the process's shared client. Any thread may change it."""
+        self.blocks: set[Any] = set()
+        """The open blocks. Any thread may change it."""
         self.folders: dict[Hashable, Folder] = {}
         """Any thread may change it."""
         self._doubts: set[str] = set()
-        self._keeps: deque[KeepRequest] = deque(maxlen=RELEASES_REMEMBERED_MAX)
-        """The latest keeps, each as the request that repeats it after a restore."""
+        self.keeps = Keeps()
         self._leases = leases
         self._sessions: dict[float, Session] = {}
         self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
@@ -170,9 +162,13 @@ class Leasing:
             try:
                 return await call()
             except NO_ANSWER as error:
-                if timeout is not None or error.reason in NO_OUTAGE or not self.caller.connection.is_open:
+                if not self.waits_after(error, timeout):
                     raise
                 await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), KEEP_RETRY_S_MAX))
+
+    def waits_after(self, error: GarbageTruckError, timeout: float | None) -> bool:
+        is_outage = isinstance(error, NO_ANSWER) and error.reason not in NO_OUTAGE
+        return is_outage and timeout is None and self.caller.connection.is_open
 
     async def is_alone(self, place: Place, lease: Lease, timeout: float | None) -> bool:
         """Whether nothing but this lease has a claim on the thing."""
@@ -192,7 +188,7 @@ class Leasing:
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt(KEEP_TOO_OLD, reason=error.reason) from None
         if answer.token:
-            self.note_keep(place, ticket, answer.token)
+            self.keeps.note(place, ticket, answer.token)
         return answer.place
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
@@ -202,46 +198,13 @@ class Leasing:
             lambda: self.caller.mutate(lambda stubs: stubs.temporary.Keep, timeout, KeepRequest, **fields), timeout
         )
 
-    def note_keep(self, place: Place, ticket: str, token: int, lease_id: str = "") -> None:
-        """Remember a keep. `token`: its own, or that of the lease whose release it was."""
-        self._keeps.append(KeepRequest(place=place, ticket=ticket, earlier_token=token, earlier_lease_id=lease_id))
+    def _note_incarnation(self, session: Session, number: int) -> None:
+        self.keeps.note_incarnation(number)
+        if self.keeps.unchecked:
+            session.owe(self._repeat_keeps)
 
-    def _owe_keeps(self, session: Session) -> None:
-        """A restore may have lost the latest keeps with their leases, and brought back what made them temporary."""
-        session.owe(partial(self._repeat_keeps, session, list(self._keeps)))
-
-    async def _repeat_keeps(self, session: Session, left: list[KeepRequest], timeout: float) -> None:
-        """Go back from the latest, until the backup had a whole batch. One that fails is owed by itself."""
-
-        async def repeat(kept: KeepRequest) -> bool:
-            try:
-                return await self._repeat_keep(kept, timeout)
-            except GarbageTruckError:
-                session.owe(partial(self._repeat_keep, kept))
-                return True
-
-        while batch := left[-REPEATS_AT_ONCE_MAX:]:
-            del left[-len(batch) if any(await asyncio.gather(*map(repeat, batch))) else 0 :]
-
-    async def _repeat_keep(self, kept: KeepRequest, timeout: float) -> bool:
-        """Whether the backup may have lacked it. If the ticket is lost, too, the thing is named by its place."""
-        problem = ""
-        for dropped in ("place", "ticket") if kept.ticket else ("ticket",):
-            (request := copy(kept)).ClearField(dropped)
-            try:
-                answer = await self._send_keep(request, timeout)
-            except FeatureNotBuilt:
-                return False
-            except PASSING:
-                raise
-            except Refused as error:
-                problem = error.message
-                continue
-            if answer.token:
-                kept.earlier_token, kept.earlier_lease_id = answer.token, ""
-            return answer.HasField("place")
-        logger.warning("a restore may have lost a keep, which cannot be repeated: %s", problem)
-        return True
+    async def _repeat_keeps(self, timeout: float) -> None:
+        await self.keeps.repeat(self._send_keep, timeout)
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 
@@ -306,7 +269,7 @@ class Leasing:
         await self.close_idle(spared=IDLE_SESSIONS_MAX)
         session = Session(self.caller, self._leases, holder=await self._holder(), ttl=ttl_s, resume=True)
         session.note_ticket(ticket)
-        session.on_restore(partial(self._owe_keeps, session))
+        session.on_incarnation(partial(self._note_incarnation, session))
         self._sessions[ttl_s] = await session
 
     async def _holder(self) -> str:

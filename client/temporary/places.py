@@ -71,7 +71,7 @@ def place_of(location: str) -> Place:
         if DRAWN_NAME.search(f"{named} {widest if len(views) > 1 else ''}") or not (
             mount.is_whole or mount.point == "/"
         ):
-            place.mount = printable(named)
+            place.mount, place.mount_point = printable(named), printable(mount.point)
     return place
 
 

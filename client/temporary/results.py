@@ -25,6 +25,8 @@ PERMISSIONS = 0o777
 def check_destination(source: Path, destination: Path, *, is_folder: bool) -> None:
     if not is_on_same_mount(source, destination):
         raise other_mount(source, destination)
+    if not os.access(folder := places.nearest(destination.parent), os.W_OK, effective_ids=os.name != "nt"):
+        raise PermissionError(errno.EACCES, "this user may not write to that folder", str(folder))
     with suppress(FileNotFoundError):
         destination.lstat()
         if is_folder:
@@ -44,6 +46,15 @@ def other_mount(source: Path, destination: Path) -> InvalidArgument:
 
 def _taken(destination: Path) -> FileExistsError:
     return FileExistsError(errno.EEXIST, "a folder needs a free name; choose another, or keep files", str(destination))
+
+
+def refuse_if_being_written(file: Path) -> None:
+    """A copy would lack what is still in the program's buffers. Only Linux tells."""
+    real = file.resolve()
+    for link in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError):  # the mode of such a link says how its file was opened
+            if link.lstat().st_mode & stat.S_IWUSR and link.readlink() == real:
+                raise invalid("keep_as", f"{file} has to be copied, but is still open for writing; close it first")
 
 
 def copy(source: Path, into: BinaryIO) -> None:
@@ -71,17 +82,19 @@ def prepare(result: Path, destination: Path, mode: int | None) -> None:
                 with suppress(PermissionError):  # what cannot be opened cannot be synced
                     _sync(each)
         sync_folder(Path(folder))
-    _sync(result, (usual if mode is None else mode) | (own.st_mode & stat.S_ISGID if is_folder else 0))
+    wanted = (usual if mode is None else mode) | (own.st_mode & stat.S_ISGID if is_folder else 0)
+    _sync(result, wanted, is_required=mode is not None)
 
 
-def _sync(path: Path, mode: int | None = None) -> None:
+def _sync(path: Path, mode: int | None = None, *, is_required: bool = False) -> None:
     """The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write."""
     if os.name == "nt" and path.is_dir():
         return
     descriptor = os.open(path, os.O_RDWR if os.name == "nt" else os.O_RDONLY)
     try:
         if mode is not None:
-            path.chmod(mode)
+            with suppress(*() if is_required else (PermissionError,)):  # some storage sets all modes itself
+                path.chmod(mode)
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
@@ -97,10 +110,12 @@ def _umask() -> int:
 
 def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
     """Rename it, and make missing parents. Returns the folders that have to be synced."""
-    present = places.nearest(destination.parent)
+    present, mode = places.nearest(destination.parent), result.stat().st_mode
+    if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder
+        raise _taken(destination)
+    if is_read_only := stat.S_ISDIR(mode) and not mode & stat.S_IWUSR:  # such a folder cannot get another parent
+        result.chmod(mode | stat.S_IWUSR)
     try:
-        if result.is_dir() and os.path.lexists(destination):  # a rename would replace an empty folder
-            raise _taken(destination)
         places.with_parents(destination, lambda: result.replace(destination), like_root=is_in_root)
     except OSError as error:
         if error.errno == errno.EXDEV:
@@ -108,6 +123,8 @@ def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
         if error.errno == errno.ENOTEMPTY:
             raise _taken(destination) from error
         raise
+    if is_read_only:
+        destination.chmod(mode)
     return [each for each in destination.parents if each.is_relative_to(present)]
 
 

@@ -9,6 +9,7 @@ Invariants:
 
 import asyncio
 import posixpath
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -35,6 +36,7 @@ from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_
 ANY_NAME = "x"
 """Stands for the name of a thing that is still to be made."""
 BUCKET_TARGETS = "s3:/"
+PLAIN_BUCKET = re.compile(r"(?!.*\.s3[.-])[a-z0-9._-]+")
 WORKERS_KNOWN_S = 1.0
 """How long a node relies on the leader's word that a worker has the root that clients see."""
 HOSTS_KNOWN_MAX = 10_000
@@ -159,6 +161,9 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
             if found.owner is not None or found.is_going or found.contains_owned:
                 raise lacking(handler)
     if DRAWN_NAME.search(key):
+        if not PLAIN_BUCKET.fullmatch(bucket):
+            problem = f"{location_of(place)} has the name of a temporary thing, but {bucket!r} is no bucket"
+            raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
         require_bucket_known(call, place)
 
 
@@ -176,9 +181,11 @@ def require_bucket_known(call: Call, place: temporary_pb2.Place) -> None:
             raise lacking(handler)
 
 
-def has_local_roots(call: Call) -> bool:
-    on_disks = (not root.location.startswith(BUCKET_SCHEME) for _, root in _roots(call))
-    return any(on_disks) or bool(call.node.cleanups.per_host_handlers())
+def may_hide_root(call: Call, mount_point: str) -> bool:
+    """Whether a partial mount may lie in a root. One with a root in it does not, because roots are never nested."""
+    paths = [each for _, root in _roots(call) for each in (root.location, root.real) if each.startswith("/")]
+    has_root = any(each.startswith(f"{mount_point}/") for each in paths)
+    return not has_root and bool(paths or call.node.cleanups.per_host_handlers())
 
 
 # -- The root of a new thing -------------------------------------------------------------------------------------------

@@ -164,7 +164,7 @@ def _doubt(call: Call, thing: _Thing) -> str:
 
 
 def _hidden_root(call: Call, place: temporary_pb2.Place) -> str:
-    if place.root or not place.mount or not places.has_local_roots(call):
+    if place.root or not place.mount_point or not places.may_hide_root(call, place.mount_point):
         return ""
     return f"this program cannot see whether a root lies above the mount of {place.mount}"
 
@@ -326,9 +326,13 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
         if not machine.features.target_keeps:
             why = f"a keep without a lease needs feature level {Features.target_keeps.level}; upgrade every node first"
             raise errors.of_refusal(Refused(Reason.FEATURE_NOT_ENABLED, why))
+        if places.is_in_bucket(thing.place) and not (found.owner or found.is_kept or request.earlier_token):
+            await _require_in_bucket(call, thing.place, thing.cleanup)  # nothing has protected it so far
         generation = found.owner.generation if found.owner else 0
         asked = KeepTarget(call.entered_ms, call.namespace, request.holder, location, thing.cleanup, generation)
-        call.check(operation := replace(asked, is_destination=request.is_destination))
+        call.check(
+            operation := replace(asked, is_destination=request.is_destination, is_repeat=request.earlier_token > 0)
+        )
         (outcome,) = await call.commit((operation,))
         if isinstance(outcome, TargetKept):
             return temporary_pb2.KeepResponse(place=thing.place, token=outcome.token)

@@ -4,8 +4,8 @@ Invariants:
 - A keep is never refused, since that would end in a deletion. Beyond the budget, the oldest keeps of the largest
   namespace are forgotten, and `Keeping.since_ms` says how far the memory still reaches.
 - A keep protects its target from the cleanups of every namespace. Fingerprints that collide protect too much.
-- A keep begins only for a target that its resource owns, or that has no owner at or above it. So while a resource owns
-  a target, no other keep of that target, or within it, can appear: an orphan that passed `blocks` stays clear.
+- While a resource would clean a target, no other keep of that target, or within it, can appear. So an orphan that
+  passed `blocks` when it fell due stays clear.
 - A reader of a kept name owns no target, so its keeps are not taken back under another name while it reads (I1).
 - One name does not end another's keep by accident: see `may_unkeep`.
 
@@ -214,7 +214,7 @@ def remember(state: State, resource: Resource) -> None:
 
 
 def remember_target(state: State, namespace: str, name: str, target: str) -> None:
-    """Remember a target without an owner. An earlier keep is renewed instead: a second name would block its erasure."""
+    """Remember a target by itself. An earlier keep is renewed instead: a second name would block its erasure."""
     if _remembers(state):
         earlier = next(state.keeps.within(namespace, _of_target(state, target).itself, NOTHING), None)
         _add(state, namespace, earlier.name if earlier else _of_name(state, namespace, name), target)

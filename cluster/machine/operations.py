@@ -222,6 +222,8 @@ class KeepTarget(Entry, frozen=True):
     """The owner that is kept with it. Any other owner refuses it."""
     is_destination: bool = False
     """The caller is about to put a file or folder there, so no resource may own anything within it either."""
+    is_repeat: bool = False
+    """A restore has lost this keep. An owner that refuses it gets a hold."""
 
 
 class ReleaseHolder(Entry, frozen=True):

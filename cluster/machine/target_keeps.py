@@ -2,11 +2,12 @@
 
 Invariants:
 - An owner is kept whole, as by a release with `keep_resource`, and only if the receiving node has seen that owner.
-- No keep appears within the target of an owner: see `keeps`.
+- No keep appears within a target that its owner would clean: see `keeps`.
+- A keep that a restore has lost never ends in a deletion. If it is refused, the owner gets a hold (I12).
 - Each keep draws a token, by which its caller can later ask whether a restore has lost it.
 """
 
-from garbagetruck.cluster.machine import endings, keeps, resources, stores
+from garbagetruck.cluster.machine import endings, keeps, lockouts, resources, stores
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, LeaseEnds, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, TargetKept
@@ -24,12 +25,14 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
         return TargetKept(_keep_owner(state, operation, owner))
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
     is_contested = found.contains_owned and operation.is_destination
-    obstacle = resources.may_own(state, target)
-    if obstacle and (found.is_going or is_contested or (owner is not None and not is_safe)):
-        return obstacle
-    if obstacle is None or found.contains_owned:
-        keeps.remember_target(state, operation.namespace, operation.name, target)
-        stores.note_use(state, (operation.cleanup,))
+    if found.is_going or is_contested or (owner is not None and not is_safe):
+        if owner is not None and operation.is_repeat:
+            lockouts.hold_for_displaced(state, owner)
+        refusal = resources.may_own(state, target)
+        assert refusal is not None, "an owner or an embargo is at, above or within the target"
+        return refusal
+    keeps.remember_target(state, operation.namespace, operation.name, target)
+    stores.note_use(state, (operation.cleanup,))
     return TargetKept(state.next_token())
 
 

@@ -473,7 +473,7 @@ async def test_i17_use_protects_the_folders_on_its_way(run, cluster, tmp_path):
     """
     work, *used, refused = await run(body, outside=tmp_path / "outside")
     assert used == [["permanent", work], ["permanent", work], ["beside", work], ["permanent", None]]
-    assert "is a part of a leased folder" in refused
+    assert refused == "accepted"
     await eventually(lambda: not cluster.holders(work))
 
 
@@ -667,6 +667,39 @@ async def test_keep_as_copies_what_others_may_need(run, folder):
     await run(body, folder=folder)
     expected = {"ticket": "ticket", "reader": "reader", "kept": "changednt", "permanent": "permanent"}
     assert {each.name: each.read_text() for each in folder.iterdir()} == expected
+
+
+async def test_keep_as_loses_no_content(run, cluster, folder):
+    body = """
+        const at = (name) => `${given.folder}/${name}`;
+        const made = await tempFile({ graceMs: 3600000 }, async (file) => {
+            for (const epoch of "012") await (fs.writeFileSync(file.path, epoch), file.keepAs(at("checkpoint")));
+            fs.writeFileSync(file.path, "retained");
+            return file.path;
+        });
+        await use(made, async (file) => {
+            const writing = fs.openSync(made, "a");
+            say(await failure(file.keepAs(at("export"))));
+            fs.closeSync(writing);
+            await file.keepAs(at("export"));
+        });
+        say(read({ path: made }));
+    """
+    refused, left = await run(body, folder=folder)
+    assert ("close it first" in refused, left) == (True, "retained")
+    assert {each.name: each.read_text() for each in folder.iterdir()} == {"checkpoint": "2", "export": "retained"}
+
+
+async def test_i15_rest_of_a_lost_folder_is_not_used(started, cluster):
+    body = """await failure(tempDir({ ttlMs: 600000 }, async (work) => {
+        say(work.lease.resource);
+        await told();
+        say(await failure(use(work, () => {})));
+    }))"""
+    async with started(body) as running:
+        cluster.operator.resources.forget(await running.said(), force=True, reason="as if it had been cleaned")
+        running.tell()
+        assert "is lost" in await running.said()
 
 
 async def test_i1_keep_as_renames_nothing_under_another_reader(started, cluster, folder):

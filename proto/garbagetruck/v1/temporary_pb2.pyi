@@ -37,6 +37,7 @@ class Place(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     HANDLER_FIELD_NUMBER: _builtins.int
     MOUNT_FIELD_NUMBER: _builtins.int
+    MOUNT_POINT_FIELD_NUMBER: _builtins.int
     root: _builtins.str
     """The absolute path of the root, or `s3://BUCKET`. Empty: the local path lies in no root."""
     path: _builtins.str
@@ -51,6 +52,8 @@ class Place(_message.Message):
     """What the kernel says is mounted above a local path, if the client cannot see the folders above that: a part of a
     disk, or a network share. Empty: it sees them all.
     """
+    mount_point: _builtins.str
+    """Where that is mounted. Empty: the client sees a root in that mount, so no other lies above it."""
     def __init__(
         self,
         *,
@@ -60,10 +63,11 @@ class Place(_message.Message):
         host: _builtins.str = ...,
         handler: _builtins.str = ...,
         mount: _builtins.str = ...,
+        mount_point: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "host", b"host", "mount", b"mount", "path", b"path", "root", b"root", "root_id", b"root_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "host", b"host", "mount", b"mount", "mount_point", b"mount_point", "path", b"path", "root", b"root", "root_id", b"root_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -515,7 +515,9 @@ def test_i17_ticket_of_a_forgotten_thing_opens_while_it_exists(admin):
         pytest.fail("the block ran")
 
 
-@pytest.mark.parametrize("spoil", ['"{}"'.format, "b'{}'".format, "ticket={}".format, lambda text: text[:30]])
+@pytest.mark.parametrize(
+    "spoil", ['"{}"'.format, "b'{}'".format, "ticket={}".format, '{{"a/b": "{}"}}'.format, lambda text: text[:30]]
+)
 def test_i17_spoilt_ticket_is_not_gone_and_not_printed(spoil):
     with temp_file() as file:
         ticket = file.hand_over("1h")

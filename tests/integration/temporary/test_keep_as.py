@@ -11,6 +11,7 @@ import pytest
 import garbagetruck
 from garbagetruck import Cleanup, InvalidArgument, take_over, temp_dir, temp_file, use
 from garbagetruck.client.temporary import results
+from garbagetruck.client.temporary.leasing import Leasing
 from tests.integration.temporary.support import contents, goes, standing
 from tests.support.waiting import until
 
@@ -86,6 +87,80 @@ def test_i1_what_another_claims_stays_where_it_is(admin, folder, claim):
         assert file.path.exists()
 
 
+def test_i1_use_takes_nothing_out_of_its_grace(folder):
+    with temp_file(grace="1h") as file, temp_dir(grace="1h") as work:
+        pass
+    with use(file) as read, use(work) as listed:
+        read.keep_as(folder / "export")
+        with pytest.raises(InvalidArgument, match="another block has made"):
+            listed.keep_as(folder / "site")
+    assert [file.path.exists(), work.path.exists()] == [True, True]
+
+
+def test_name_that_is_written_anew_is_kept_anew(folder):
+    with temp_file() as file:
+        for epoch in "012":
+            file.path.write_text(epoch)
+            file.keep_as(folder / "checkpoint")
+            assert (folder / "checkpoint").read_text() == epoch
+
+
+def test_file_that_is_still_written_is_not_copied(folder):
+    with temp_file() as file, file.path.open("w") as writing, file.path.open():
+        file.hand_over("1s")
+        writing.write("buffered")
+        with pytest.raises(InvalidArgument, match="close it first"):
+            file.keep_as(folder / "result")
+        writing.close()
+        file.keep_as(folder / "result")
+    assert (folder / "result").read_text() == "buffered"
+    with use(folder):  # the copy's resource does not lie in it
+        pass
+
+
+async def test_i1_ticket_that_is_made_meanwhile_keeps_its_file(folder, monkeypatch):
+    is_alone, asked = Leasing.is_alone, []
+
+    async def answer_then_hand_over(*arguments):
+        asked.append(answer := await is_alone(*arguments))
+        if len(asked) == 2:
+            asked.append(file.hand_over("1h"))
+        return answer
+
+    monkeypatch.setattr(Leasing, "is_alone", answer_then_hand_over)
+    async with temp_file() as file:
+        await file.keep_as(folder / "result")
+        async with take_over(await asked[2]) as got:
+            assert got.path.exists()
+
+
+def test_copy_waits_through_an_outage(folder, monkeypatch):
+    acquire, failures = Leasing.acquire, [garbagetruck.Unavailable("no leader")]
+    with temp_file() as file:
+        file.hand_over("1s")
+        monkeypatch.setattr(Leasing, "acquire", lambda *each: throw(failures.pop()) if failures else acquire(*each))
+        monkeypatch.setenv("GARBAGETRUCK_DIR", "s3://media/")
+        file.keep_as(folder / "result")
+    assert (contents(folder), failures) == ([folder / "result"], [])
+
+
+async def throw(error):
+    raise error
+
+
+def test_i15_rest_of_a_lost_folder_replaces_nothing(admin, folder):
+    with temp_dir(ttl=600) as work:
+        admin.resources.forget(str(work), force=True, reason="as if it had been cleaned")
+        (work / "log").write_text("tail")
+        with pytest.raises(garbagetruck.LeaseLost), use(work / "log") as file:
+            file.keep_as(folder / "log")
+        with pytest.raises(garbagetruck.LeaseLost):
+            work.keep()
+        with pytest.raises(garbagetruck.LeaseLost):
+            work.__exit__(None, None, None)
+    assert not contents(folder)
+
+
 def test_i14_permanent_thing_is_copied(folder, tmp_path):
     for source in (folder / "untracked", tmp_path / "outside"):
         source.write_text(source.name)
@@ -115,6 +190,9 @@ async def test_folder_needs_a_free_name_and_no_other_holder(admin, folder):
                 await work.keep_as(folder / "site")
         assert standing(admin, folder) == "untracked"
         await work.keep_as(f"{folder}/site/")
+    async with temp_dir() as work:
+        await work.keep_as(folder / "read-only", mode=0o555)
+        assert mode_of(folder / "read-only") == 0o555
     assert ((folder / "site/a").read_text(), mode_of(folder / "site")) == ("a", 0o750)
 
 

@@ -77,8 +77,7 @@ def test_i1_use_holds_the_folder_that_its_path_passes(admin, tmp_path, way):
         (work / "folder").symlink_to(tmp_path)
         with use(work / way.format(outside=outside)) as file:
             assert (file.path, len(holders(admin, str(work)))) == (outside, 2)
-            with pytest.raises(InvalidArgument, match="part of a leased folder"):
-                file.keep()
+            file.keep()
     goes(work)
 
 
@@ -122,6 +121,18 @@ def test_i17_part_of_a_root_warns_once_and_keeps_nothing(node, admin, tmp_path):
     assert said[2].startswith("InvalidArgument")
     assert run(source, bind(path.parent, tmp_path / "data")) == (["no lease"] * 3, "")
     assert standing(admin, path) == "kept"
+
+
+@pytest.mark.usefixtures("_may_mount")
+def test_volume_with_a_root_in_it_lies_in_none(node, tmp_path):
+    volume, top = node.files.parent, node.files.parents[1]
+    source = f"""
+        keep_as = lambda file: file.keep_as("{volume}/picture")
+        say(outcome(temp_file(), keep_as), outcome(use("{volume}/picture"), lambda file: file.keep()))
+    """
+    moved = f"{bind(volume, tmp_path / 'v', hiding=top)}; mkdir {volume}; mount --move {tmp_path}/v {volume}"
+    said, log = run(source, moved)
+    assert (Path(said[0]).parent, said[1], log) == (node.files, "no lease", "")
 
 
 @pytest.mark.usefixtures("_may_mount")
@@ -205,11 +216,13 @@ def test_two_users_share_a_root(open_folder, monkeypatch):
                 outcome(use("{theirs}"), lambda file: file.keep_as("{root}/avatars/copied")),
                 outcome(temp_dir()),
                 outcome(use("{root}/closed/a")),
+                outcome(temp_file(), lambda file: file.keep_as("{root}/closed/b")),
             )
         """)
         goes(said[0])
         assert f"folders of user {APPS_USER}" in said[3]
-        assert said[4].startswith("PermissionError")
+        assert [each.partition(":")[0] for each in said[4:]] == ["PermissionError"] * 2
+        assert standing(truck, root / "closed/b") == "untracked"
         assert (root / "avatars/copied").read_text() == theirs.path.read_text()
         for name in ("own", "copied"):
             path = root / "avatars" / name
@@ -222,11 +235,17 @@ def test_two_users_share_a_root(open_folder, monkeypatch):
 def test_storage_that_assigns_the_owner_takes_folders(open_folder, monkeypatch):
     (source := open_folder / "source").mkdir()
     (root := open_folder / "root").mkdir()
-    subprocess.run([program("bindfs"), "--force-user=61003", "--perms=a+rwX", source, root], check=True)
+    subprocess.run([program("bindfs"), "--force-user=61003", "--perms=a+rwX", "--chmod-deny", source, root], check=True)
     try:
         handlers = f'[handlers.efs]\nkind = "file"\nroots = ["{root}"]\ndirectories = true\n'
         with node_of(open_folder, monkeypatch, handlers, user=NODES_USER):
-            (made,) = as_app(f"say(outcome(temp_dir('{root}'), lambda work: (work / 'a').touch()))")
+            made, _ = as_app(f"""
+                say(
+                    outcome(temp_dir("{root}"), lambda work: (work / "a").touch()),
+                    outcome(temp_file("{root}"), lambda file: file.keep_as("{root}/kept")),
+                )
+            """)
+            assert (root / "kept").exists()
             assert Path(made).parent == root
             goes(made)
     finally:

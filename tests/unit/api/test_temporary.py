@@ -85,6 +85,20 @@ async def test_i17_other_spelling_of_a_key_is_refused(api, spelling):
         assert "another spelling" in await outcome(api.admin.use(f"s3://media/{spelling.format(name)}"))
 
 
+@pytest.mark.parametrize("bucket", ["key@media", "host:9000/media", "media.s3.amazonaws.com", "/media", "MEDIA"])
+async def test_i17_drawn_name_in_no_bucket_is_refused(api, bucket):
+    assert "is no bucket" in await outcome(api.admin.use(f"s3://{bucket}/ours/{DRAWN}"))
+
+
+async def test_i17_object_that_went_meanwhile_is_not_kept(api):
+    api.bucket.objects.add("ours/named")
+    async with api.admin.use("s3://media/ours/named") as untracked:
+        api.bucket.objects.clear()
+        with pytest.raises(garbagetruck.Gone):
+            await untracked.keep()
+        assert not is_kept(api, untracked)
+
+
 async def test_copy_in_an_archive_stays_usable(api):
     async with api.admin.temp_file("s3://media/ours/") as file:
         for url in (f"s3://archive/{file.key}", f"s3://media/archive/{file.key}"):
@@ -131,26 +145,42 @@ async def test_older_cluster_keeps_only_what_has_a_lease(api):
             await untracked.keep()
 
 
-async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
-    machine = api.gateway.machine
-    async with api.admin.temp_file("s3://media/ours/", ttl=0.5) as erased:
-        await erased.keep()
-    cleanup = garbagetruck.Cleanup("media", key=erased.key)
-    await api.admin.acquire(str(erased), ttl=600, cleanup=cleanup, unkeep=True)
-    async with api.admin.temp_file("s3://media/theirs/", ttl=0.5) as upload:
-        ticket = await upload.hand_over("7d")
-    api.gateway.apply(at_ms=api.gateway.clock_ms + 1)
-    backup = list(snapshot.write(state_of(machine), 1, 1))
-    async with api.tenant.take_over(ticket, ttl=0.5) as got:
-        await got.keep()
+def restore(api, backup):
     _, state = snapshot.read(backup)
     begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
-    machine.restore(state)
+    api.gateway.machine.restore(state)
+
+
+def backup_of(api):
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 1)
+    return list(snapshot.write(state_of(api.gateway.machine), 1, 1))
+
+
+async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
+    async with api.admin.temp_file("s3://media/ours/", ttl=0.5) as erased:
+        await erased.keep()
+    await api.admin.acquire(str(erased), ttl=600, cleanup=garbagetruck.Cleanup("media", key=erased.key), unkeep=True)
+    async with api.admin.temp_file("s3://media/theirs/", ttl=0.5) as upload:
+        ticket = await upload.hand_over("7d")
+    backup = backup_of(api)
+    async with api.tenant.take_over(ticket, ttl=0.5) as got:
+        await got.keep()
+    restore(api, backup)
     assert not is_kept(api, upload)
-    await eventually(lambda: is_kept(api, upload))
-    await eventually(lambda: asks(api) > 1)
-    assert not is_kept(api, erased)
+    await eventually(lambda: api.tally.finished.count(("garbagetruck.v1.TemporaryService/Keep", "OK")) > 1)
+    assert (is_kept(api, upload), is_kept(api, erased)) == (True, False)
 
 
-def asks(api):
-    return api.tally.finished.count(("garbagetruck.v1.TemporaryService/Keep", "OK"))
+async def test_i14_later_client_repeats_a_keep_behind_newer_ones(api):
+    """The shared client hands its keeps to its successor, as after a fork."""
+    api.bucket.objects = {f"ours/{number}" for number in range(20)}
+    first, *others = sorted(api.bucket.objects)
+    backup = backup_of(api)
+    for key in (first, *others):
+        async with api.admin.use(f"s3://media/{key}") as thing:
+            await thing.keep()
+        if key == first:
+            restore(api, backup)
+    api.tenant.leasing.keeps = api.admin.leasing.keeps
+    async with api.tenant.temp_file("s3://media/ours/"):
+        await eventually(lambda: api.gateway.machine.is_kept(f"s3:/media/media/{first}"))

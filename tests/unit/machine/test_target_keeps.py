@@ -63,6 +63,24 @@ def test_destination_contains_no_owned_target(log):
     assert log.machine.is_kept("file:/d")
 
 
+def test_i14_keep_within_a_kept_owner_is_remembered(log):
+    reader = acquire(log, "r", file("d"))
+    keep(log, "r")
+    log.settings("team")
+    log.namespace = "team"
+    accepted(keeping(log, "d/a", is_destination=True), TargetKept)
+    log.namespace = "default"
+    log.release(reader.lease.id)
+    assert log.one(acquiring(log, "r", file("d"), unkeep=True)).contains_kept
+
+
+def test_i12_folder_that_refuses_a_lost_keep_is_held(log):
+    abandon(log, "r", file("d"))
+    for is_repeat in (False, True):
+        refused(keeping(log, "d/a", is_repeat=is_repeat), Reason.TARGET_OVERLAPS)
+        assert len(log.resource().holds) == is_repeat
+
+
 def test_second_keep_leaves_the_first_name(log):
     keep(log, "first", file("a"))
     accepted(keeping(log, "a"), TargetKept)

@@ -367,7 +367,7 @@ class Walker:
         cleanup = CleanupSpec("file", (("path", target),), f"file:/{target}")
         if seen is not None and seen.cleanup is not None and self.rng.random() < 0.6:
             return KeepTarget(self.at_ms, namespace, "ann", name, seen.cleanup, seen.generation)
-        return KeepTarget(self.at_ms, namespace, "ann", f"/{target}", cleanup, is_destination=self.rng.random() < 0.5)
+        return KeepTarget(self.at_ms, namespace, "ann", f"/{target}", cleanup, 0, self.rng.random() < 0.5)
 
     def hold(self) -> Operation:
         namespace, name, _ = self.some_resource(*ResourceState)
