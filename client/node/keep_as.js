@@ -104,7 +104,8 @@ async function copy(block, place, mode, timeoutMs) {
   const usual = process.env.GARBAGETRUCK_DIR;
   for (const dir of new Set([usual, ...inRoots.filter(Boolean)])) {
     if (dir?.startsWith(places.BUCKET_SCHEME)) continue;
-    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [] };
+    // The ticket admits the copy past alarms and quotas.
+    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [], ticket: block.ticket };
     try {
       const make = () => leasing.make(inner, dir, { prefix: ".", isFolder: false });
       const made = await leasing.patiently(make, timeoutMs).catch((error) => {

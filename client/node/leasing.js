@@ -124,8 +124,9 @@ class Leasing {
     const name = [prefix, drawName(), suffix, nameParameter === "prefix" ? "/" : ""].join("");
     const place = { ...folder.place, path: cleanup.parameters[nameParameter] + name };
     const own = { ...cleanup.parameters, [nameParameter]: place.path, handler: cleanup.handler };
+    const fields = { cleanup: own, root: places.seenRoot(place), ticket: block.ticket };
     block.mayRename = true;
-    await this.#acquire(block, resourcePrefix + name, { cleanup: own, root: places.seenRoot(place) });
+    await this.#acquire(block, resourcePrefix + name, fields);
     if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode ?? undefined, isFolder);
     return place;
   }

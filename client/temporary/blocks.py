@@ -287,6 +287,7 @@ class Temporary(ShortTracebacks, ABC):
         terms = Terms(None, self._terms.ttl, self._terms.labels)
         while True:
             file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
+            file._ticket = self._ticket  # noqa: SLF001 - which admits the copy past alarms and quotas
             try:
                 await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
                 break
@@ -560,7 +561,9 @@ class New(Temporary):
         place.CopyFrom(found.place)
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
         cleanup = Cleanup(found.cleanup.handler, **parameters)
-        await self._acquire(found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place))
+        await self._acquire(
+            found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place), ticket=self._ticket
+        )
         if not places.is_in_bucket(place):
             places.create(places.path_of(place), self._mode, is_folder=self._is_folder)
         return place

@@ -80,8 +80,8 @@ def passes_limits(call: Call, request: Any) -> bool:
     """
     machine, namespace = call.node.machine, getattr(request, "namespace", "") or DEFAULT_NAMESPACE
 
-    def is_admitted(ticket: str, resource: str | None = None) -> bool:
-        return bool(ticket) and machine.ticket_admits(namespace, tickets.lease_id_of(ticket), resource)
+    def is_admitted(ticket: str, resource: str | None = None, session_id: str = "") -> bool:
+        return bool(ticket) and machine.ticket_admits(namespace, tickets.lease_id_of(ticket), resource, session_id)
 
     if isinstance(request, session_pb2.OpenSessionRequest):
         return resumes(call, request) or is_admitted(request.ticket)
@@ -94,7 +94,7 @@ def passes_limits(call: Call, request: Any) -> bool:
             each.generation
             and machine.takes_back(namespace, each.resource, each.generation, each.holder, each.session_id)
         )
-        or is_admitted(each.ticket, each.resource)
+        or is_admitted(each.ticket, each.resource, each.session_id)
         for each in (request.items if isinstance(request, lease_pb2.BatchAcquireRequest) else [request])
     )
 

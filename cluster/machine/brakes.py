@@ -229,6 +229,8 @@ def give_up(state: State, scope: str) -> None:
 
 def forget_namespace(state: State, name: str) -> None:
     """Drop what the brakes know about a namespace that is removed."""
+    for holder in state.renewers.get(name, ()):
+        state.timer_renewers.discard((name, holder))
     for known in (state.expired_holders, state.brake_missing, state.renewers, state.renewers_with_leases):
         known.pop(name, None)
     state.lost_with_leases.pop(name, None)

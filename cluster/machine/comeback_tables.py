@@ -39,6 +39,8 @@ class Admission(Record, frozen=True):
     """Of the ticket's lease."""
     lease_id: str = ""
     session_ids: tuple[str, ...] = ()
+    copies: tuple[str, ...] = ()
+    """The names of the resources into which its receiver has copied the thing."""
 
 
 class AbsenceTable(Table[str, Absence]):

@@ -8,7 +8,8 @@
   be replaced, and a holder that names a lost lease may have one on a resource that the restored cluster would clean.
 
 The receiver of an open ticket passes the limits, too: its thing would otherwise go when the ticket expires. Each ticket
-admits one lease at a time. While that place is free, it also admits the session for such a lease.
+admits one lease at a time. While that place is free, it also admits the session for such a lease. While it is
+taken, it admits that session's copies: `keep_as` needs one, and a full queue could otherwise never drain.
 """
 
 from msgspec.structs import replace
@@ -26,6 +27,8 @@ ABSENT_MS_MAX = 7 * DAY_MS
 """Others may use a resource for years. So each new absence drops the oldest, once that outlasts the grace by this."""
 SESSIONS_PER_TICKET_MAX = 16
 """At a time. A receiver that fails keeps its session, and the ticket may go to another."""
+COPIES_PER_TICKET_MAX = 4
+"""Until they are cleaned."""
 NO_ROOM = Refused(
     Reason.OVERLOADED, "the cluster has room only for holders that come back; try again later", retry_after_ms=1_000
 )
@@ -115,30 +118,41 @@ def passes_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
 
 
 def is_admitted(state: State, operation: AcquireLease | OpenSession) -> bool:
-    resource = operation.resource if isinstance(operation, AcquireLease) else None
-    return admits(state, operation.namespace, operation.ticket_id, resource)
+    if isinstance(operation, OpenSession):
+        return admits(state, operation.namespace, operation.ticket_id, None)
+    return admits(state, operation.namespace, operation.ticket_id, operation.resource, operation.session_id)
 
 
-def admits(state: State, namespace: str, ticket_id: str, resource: str | None) -> bool:
+def admits(state: State, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
     """Whether the ticket admits a lease on this resource now. None asks for a session instead."""
     ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
     if ticket is None or ticket.namespace != namespace or kinds.of(state, ticket) is not TICKET:
         return False
-    known = _admission(state, ticket_id)
-    fits = len(known.session_ids) < SESSIONS_PER_TICKET_MAX if resource is None else ticket.resource == resource
-    return fits and not known.lease_id
+    known = _admission(state, ticket)
+    if not known.lease_id:
+        return len(known.session_ids) < SESSIONS_PER_TICKET_MAX if resource is None else ticket.resource == resource
+    if resource is None or not session_id or state.leases[known.lease_id].session_id != session_id:
+        return False
+    return (namespace, resource) not in state.resources and len(known.copies) < COPIES_PER_TICKET_MAX
 
 
 def note_admitted(state: State, ticket_id: str, made: Lease | Session) -> None:
-    known = _admission(state, ticket_id)
-    if isinstance(made, Lease):
-        state.admissions.put(ticket_id, replace(known, lease_id=made.id))
+    known = _admission(state, state.leases[ticket_id])
+    if isinstance(made, Session):
+        known = replace(known, session_ids=(*known.session_ids, made.id))
+    elif known.lease_id:
+        known = replace(known, copies=(*known.copies, made.resource))
     else:
-        state.admissions.put(ticket_id, replace(known, session_ids=(*known.session_ids, made.id)))
+        known = replace(known, lease_id=made.id)
+    state.admissions.put(ticket_id, known)
 
 
-def _admission(state: State, ticket_id: str) -> Admission:
+def _admission(state: State, ticket: Lease) -> Admission:
     """The ticket's record, without what has ended."""
-    known = state.admissions.get(ticket_id) or Admission(ticket_id)
-    lease_id = known.lease_id if known.lease_id in state.leases else ""
-    return Admission(ticket_id, lease_id, tuple(each for each in known.session_ids if each in state.sessions))
+    known = state.admissions.get(ticket.id) or Admission(ticket.id)
+    return Admission(
+        ticket.id,
+        known.lease_id if known.lease_id in state.leases else "",
+        tuple(each for each in known.session_ids if each in state.sessions),
+        tuple(each for each in known.copies if (ticket.namespace, each) in state.resources),
+    )

@@ -2,7 +2,8 @@
 
 - A lease with a session, or whose holder promised to renew it, is a heartbeat for good. A ticket stays a ticket.
 - Any other lease begins as a timer. It is a heartbeat while its latest renewal had a TTL of up to an hour.
-- The brakes count every lease that was renewed or promised, whatever its TTL, and never a ticket.
+- The brakes count every lease that was renewed or promised, whatever its TTL, and never a ticket. They also count a
+  short timer of a holder that has renewed its timers before, because it may be cut off before the first renewal.
 
 A lease of an older feature level has no kind. `_migration` gives it one when it is read, and its next renewal or a
 restore stores that. To rewrite millions of leases in one entry would stop the cluster for seconds.
@@ -11,7 +12,7 @@ restore stores that. To rewrite millions of leases in one entry would stop the c
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, TICKET, TIMER, LeaseKind, after_renewal, of_older_lease
-from garbagetruck.cluster.machine.model import UNRENEWED, EndedLease, Lease, Renewal
+from garbagetruck.cluster.machine.model import UNRENEWED, EndedLease, Lease, Marked, Renewal
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.state import State
 
@@ -22,7 +23,9 @@ def asked_for(state: State, operation: AcquireLease) -> tuple[LeaseKind, Renewal
     if operation.session_id or operation.renewed:
         return HEARTBEAT, _PROMISED
     # A node that has not applied the upgrade yet sends a ticket in the older form.
-    return TICKET if operation.is_ticket else _of_older(state, operation, is_promised=False), UNRENEWED
+    kind = TICKET if operation.is_ticket else _of_older(state, operation, is_promised=False)
+    is_expected = (operation.namespace, operation.holder) in state.timer_renewers.rows
+    return kind, Renewal.SEEN if is_expected and after_renewal(operation.ttl_ms) is HEARTBEAT else UNRENEWED
 
 
 def of(state: State, lease: Lease) -> LeaseKind:
@@ -50,6 +53,8 @@ def note_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
     kind, renewal = (lease.kind, lease.renewal) if lease.kind else _migration(state, lease)
     if kind is not TICKET and renewal is not _PROMISED:
         kind, renewal = after_renewal(ttl_ms), Renewal.SEEN
+        if kind is HEARTBEAT and (key := (lease.namespace, lease.holder)) not in state.timer_renewers.rows:
+            state.timer_renewers.put(key, Marked(*key))
     return _record(state, lease, kind, renewal)
 
 

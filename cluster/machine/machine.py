@@ -120,9 +120,9 @@ class Machine(Queries):
         is_back = bool(comebacks.expired_lease(state, key, generation, holder))
         return is_back or comebacks.is_too_late(state, key, generation)
 
-    def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None) -> bool:
+    def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
         """Whether a ticket lets a lease on this resource past the limits now. None asks for a session instead."""
-        return comebacks.admits(self._state, namespace, ticket_id, resource)
+        return comebacks.admits(self._state, namespace, ticket_id, resource, session_id)
 
     def awaits_session(self, namespace: str, holder: str) -> bool:
         return comebacks.awaits_session(self._state, namespace, holder)

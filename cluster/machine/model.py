@@ -230,6 +230,7 @@ class Renewal(IntEnum):
     UNRECORDED = 0
     NONE = 1
     SEEN = 2
+    """It was renewed, or its holder renews such leases without saying so."""
     PROMISED = 3
     """It has a session, or its holder said that it would renew it."""
 
@@ -575,7 +576,7 @@ class Reading(Record, frozen=True):
 
 
 class Marked(Record, frozen=True):
-    """A resource in a table that only lists resources. Feature level 8."""
+    """A resource or holder in a table that only lists them. Feature level 8."""
 
     namespace: str
     name: str

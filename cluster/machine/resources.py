@@ -66,7 +66,7 @@ def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refu
     if operation.unkeep and (refusal := keeps.may_unkeep(state, operation, _asked_cleanups(operation))):
         return refusal
     if resource is None:
-        return _may_create(state, operation)
+        return _may_create(state, operation, is_back=is_back)
     if not resource.is_intact:
         return being_cleaned(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
@@ -110,7 +110,7 @@ def _asked_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
     return () if operation.cleanup is None else (operation.cleanup, *operation.later)
 
 
-def _may_create(state: State, operation: AcquireLease) -> Refused | None:
+def _may_create(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     if operation.existing and not keeps.is_name_kept(state, operation.namespace, operation.resource):
         return _not_there(state, operation)
     there = state.resource_totals.get(operation.namespace, 0)
@@ -119,7 +119,7 @@ def _may_create(state: State, operation: AcquireLease) -> Refused | None:
             return embargo
         there += state.embargoes.outliving(operation.namespace)
     limit = state.namespaces.rows[operation.namespace].limits.resources_max
-    if there >= limit:
+    if there >= limit and not is_back:
         return over_quota(f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`")
     return _may_take_targets(state, _asked_cleanups(operation))
 

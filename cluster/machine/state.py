@@ -340,6 +340,8 @@ class State:
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
         self.overdue = OverdueTable(digest, 93)
         self.admissions = Table(digest, 94, Admission, _id)
+        self.timer_renewers = Table(digest, 101, Marked, _resource_key)
+        """Those of `renewers` that have made a heartbeat of a timer."""
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
 
     def tables(self) -> dict[str, BaseTable]:
@@ -500,6 +502,7 @@ class State:
             idle = [each for each in known if each not in self.renewed_leases[namespace]]
             for each in idle[: -IDLE_RENEWERS_MAX // 2]:
                 del known[each]
+                self.timer_renewers.discard((namespace, each))
         known[holder] = None
         if holder in self.renewed_leases[namespace]:
             self.renewers_with_leases[namespace] += 1

@@ -683,7 +683,7 @@ async def test_keep_as_loses_no_content(run, cluster, folder):
             fs.closeSync(writing);
             await file.keepAs(at("export"));
         });
-        say(read({ path: made }));
+        say(read(made));
     """
     refused, left = await run(body, folder=folder)
     assert ("close it first" in refused, left) == (True, "retained")

@@ -10,6 +10,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck import Cleanup, InvalidArgument, take_over, temp_dir, temp_file, use
+from garbagetruck.client import Limits
 from garbagetruck.client.temporary import results
 from garbagetruck.client.temporary.leasing import Leasing
 from tests.integration.temporary.support import contents, goes, standing
@@ -95,6 +96,18 @@ def test_i1_use_takes_nothing_out_of_its_grace(folder):
         with pytest.raises(InvalidArgument, match="another block has made"):
             listed.keep_as(folder / "site")
     assert [file.path.exists(), work.path.exists()] == [True, True]
+
+
+def test_i12_queue_that_fills_a_quota_drains(node, admin, folder):
+    admin.namespaces.set("full", limits=Limits(resources_max=1, leases_max=2))
+    with node.client(namespace="full") as truck:
+        with truck.temp_file() as upload:
+            ticket = upload.hand_over("1h")
+        with truck.use(ticket) as got:
+            with pytest.raises(garbagetruck.QuotaExceeded), truck.temp_file():
+                pytest.fail("the block ran")
+            got.keep_as(folder / "7.jpg")
+    assert contents(folder) == [folder / "7.jpg"]
 
 
 def test_name_that_is_written_anew_is_kept_anew(folder):

@@ -228,7 +228,7 @@ def test_i1_expiry_counts_for_renewed_lease(sign: str, level: int) -> None:
         if sign == "renewed":
             log.renew(lease.id)
     log.outlast(1_000)
-    assert engaged(log) == (level == 9 or sign in ("renewed", "announced"))
+    assert engaged(log) == (level == 9 or sign in ("renewed", "renewed another", "announced"))
 
 
 def test_i1_level_6_lease_counts_after_upgrade() -> None:

@@ -115,6 +115,16 @@ def test_i1_timers_of_renewing_holders_hide_no_cut(log):
     assert log.machine.summary().braked == ("default",)
 
 
+@pytest.mark.parametrize(("ttl_ms", "braked"), [(1_000, ("default",)), (DAY_MS, ())])
+def test_i1_brake_counts_a_renewer_before_its_next_renewal(log, ttl_ms, braked):
+    for number in range(3):
+        log.renew((done := log.lease(f"done{number}", f"h{number}")).id)
+        log.release(done.id)
+        assert kind(log, log.lease(f"r{number}", f"h{number}", ttl_ms, cleanup=file(f"r{number}"))) == "timer"
+    log.outlast(ttl_ms)
+    assert log.machine.summary().braked == braked
+
+
 def test_i1_brake_counts_a_timer_that_was_renewed(log):
     leases = [log.lease(f"r{number}", f"h{number}", DAY_MS, cleanup=file(f"r{number}")) for number in range(3)]
     log.renew(*(each.id for each in leases))
@@ -181,6 +191,22 @@ def test_i12_ticket_admits_past_quotas(log):
     accepted(log.one(replace(log.opening(), ticket_id=sent.id)), SessionOpened)
     accepted(receiving(log, sent), LeaseGranted)
     refused(receiving(log, sent), Reason.QUOTA_EXCEEDED)
+
+
+def test_i12_ticket_admits_a_few_copies_of_its_receiver(log):
+    sent, receiver, other = ticket(log), log.session(), log.session("other")
+    log.settings(limits=NamespaceLimits(leases_max=1, resources_max=1))
+
+    def is_admitted(name, session):
+        asked = log.acquiring(name, "", session=session.id, cleanup=file(name))
+        return isinstance(log.one(replace(asked, ticket_id=sent.id)), LeaseGranted)
+
+    assert [is_admitted(*each) for each in (("copy", receiver), ("r", receiver), ("copy", other))] == [
+        False,
+        True,
+        False,
+    ]
+    assert [is_admitted(f"copy{number}", receiver) for number in range(5)] == [*[True] * 4, False]
 
 
 def test_ticket_admits_few_sessions(log):
