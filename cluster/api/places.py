@@ -31,6 +31,7 @@ from garbagetruck.cluster.machine.model import (
     StoreRecord,
     worker_prefix,
 )
+from garbagetruck.cluster.store_comparison import Sights
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 
 ANY_NAME = "x"
@@ -160,25 +161,34 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
             found = machine.ownership(f"{stem}/{bucket}/{quote(key)}")
             if found.owner is not None or found.is_going or found.contains_owned:
                 raise lacking(handler)
-    if DRAWN_NAME.search(key):
-        if not PLAIN_BUCKET.fullmatch(bucket):
-            problem = f"{location_of(place)} has the name of a temporary thing, but {bucket!r} is no bucket"
-            raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
-        require_bucket_known(call, place)
+    if DRAWN_NAME.search(key) and not PLAIN_BUCKET.fullmatch(bucket):
+        problem = f"{location_of(place)} has the name of a temporary thing, but {bucket!r} is no bucket"
+        raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 
-def require_bucket_known(call: Call, place: temporary_pb2.Place) -> None:
-    """For a key that matches no handler here. A handler that this node lacks may have its bucket."""
+async def require_bucket_known(call: Call, place: temporary_pb2.Place) -> None:
+    """For a key that matches no handler here. Another node may have a handler for its bucket, which this one lacks."""
     if any(root.location == place.root for _, root in _roots(call)):
         return
-    for handler, row in call.node.machine.stores().items():
+    for handler, row in [*call.node.machine.stores().items()]:
         buckets = {BUCKET_SCHEME + each.name for each in row.stores if each.prefix.startswith(BUCKET_TARGETS)}
-        if (
-            handler != ANY_HANDLER
-            and not call.node.cleanups.knows(handler)
-            and (place.root in buckets or not row.stores)
-        ):
-            raise lacking(handler)
+        is_lacking = handler != ANY_HANDLER and not call.node.cleanups.knows(handler)
+        if is_lacking and (place.root in buckets or not row.stores):
+            sights = await _ask_voters(call)
+            if any(each is None or handler in each for each in sights):
+                raise lacking(handler)
+
+
+async def _ask_voters(call: Call) -> list[Sights | None]:
+    """The stores that each voter sees, by handler. None for one that does not answer."""
+
+    async def ask(voter: MemberRecord) -> Sights | None:
+        with suppress(PeerUnreachable, TimeoutError):
+            async with asyncio.timeout(min(ASK_VOTER_S_MAX, call.timeout_s / 2)):
+                return dict((await call.node.peers.ask(voter)).stores)
+        return None
+
+    return await asyncio.gather(*(ask(each) for each in call.node.machine.members() if each.role is MemberRole.VOTER))
 
 
 def may_hide_root(call: Call, mount_point: str) -> bool:
@@ -214,20 +224,12 @@ async def learn_root(call: Call, root_id: str, machine: str) -> None:
     for handler, root in _roots(call):
         recorded = _recorded(call, handler, root)
         if root.id == root_id and recorded and recorded.place != root.location:
-            voters = [each for each in call.node.machine.members() if each.role is MemberRole.VOTER]
-            agreeing = await asyncio.gather(*(_sees(call, each, handler, root) for each in voters))
-            if 2 * sum(agreeing) <= len(voters):
+            # Until an operator has accepted the move, new things go where most nodes have the root.
+            sights = [(each or {}).get(handler, ()) for each in await _ask_voters(call)]
+            places = [(each.name, each.place) for stores in sights for each in stores]
+            if 2 * places.count((root.name, root.location)) <= len(sights):
                 raise errors.handler_disabled(handler, f"most nodes do not have its root at {root.location}")
     return None
-
-
-async def _sees(call: Call, voter: MemberRecord, handler: str, root: TemporaryRoot) -> bool:
-    """Until an operator has accepted a move, new things go where most nodes have the root."""
-    with suppress(PeerUnreachable, TimeoutError):
-        async with asyncio.timeout(min(ASK_VOTER_S_MAX, call.timeout_s / 2)):
-            stores = dict((await call.node.peers.ask(voter)).stores).get(handler, ())
-        return any((each.name, each.place) == (root.name, root.location) for each in stores)
-    return False
 
 
 async def _ask_for_workers(call: Call, host: str, machine: str) -> None:

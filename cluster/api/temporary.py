@@ -136,6 +136,8 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
             thing = await _find(call, request)  # somebody may have leased and written it meanwhile
         elif not thing.ownership.is_kept:
             doubt = _without_bucket(call, thing.place)
+    elif thing.cleanup is None and places.is_in_bucket(thing.place):
+        await places.require_bucket_known(call, thing.place)
     found = thing.ownership
     if (owner := found.owner) is None:
         doubt = "" if found.is_kept or request.ticket else doubt or _doubt(call, thing)
@@ -315,7 +317,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
     for tries_left in reversed(range(KEEP_TRIES_MAX)):
         thing = await (_find_destination if request.is_destination else _find)(call, request)
         if thing.cleanup is None:
-            _require_no_root(call, request, thing.place)
+            await _require_no_root(call, request, thing.place)
             return temporary_pb2.KeepResponse(place=thing.place)
         found, location = thing.ownership, places.location_of(thing.place)
         may_keep = found.owner is not None or bool(request.ticket) or _may_clean(call, thing.cleanup)
@@ -353,9 +355,9 @@ async def _find_destination(call: Call, request: temporary_pb2.KeepRequest) -> _
     return _Thing(thing.place, thing.cleanup)
 
 
-def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place) -> None:
+async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place) -> None:
     if places.is_in_bucket(place):
-        places.require_bucket_known(call, place)
+        await places.require_bucket_known(call, place)
     elif doubt := _hidden_root(call, place):
         what = "put anything there" if request.is_destination else "keep it"
         remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"

@@ -1,6 +1,8 @@
 """What a node tells the real client about objects: to tenants, without a handler, and after a restore (I17)."""
 
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -114,6 +116,15 @@ async def test_i17_node_that_lacks_a_place_sends_the_client_on(api, prefixes):
     api.bucket.prefixes = prefixes
     for named in ({"ticket": ticket}, {"place": {"root": "s3://media", "path": file.key}}):
         assert await Caller(api.channel, "admin").reason("FindOwner", **named) == "HANDLER_DISABLED"
+
+
+async def test_i17_bucket_is_nobodys_only_if_no_node_has_its_handler(api):
+    await outcome(api.admin.temp_file("s3://media/ours/"))
+    api.bucket.prefixes, statuses = [], api.peers.statuses
+    asked = partial(Caller(api.channel, "admin").reason, place={"root": "s3://media", "path": "ours/named"})
+    assert [await asked("FindOwner"), await asked("Keep")] == ["OK"] * 2
+    statuses["n2"] = replace(statuses["n2"], stores=(("media", ()),))
+    assert [await asked("FindOwner"), await asked("Keep")] == ["HANDLER_DISABLED"] * 2
 
 
 @pytest.mark.parametrize("name", ["named", DRAWN])
