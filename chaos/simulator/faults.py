@@ -15,14 +15,18 @@ from garbagetruck.chaos.simulator.store import STORE
 
 RESTART_MS = 300
 OUTAGE_MS = (2_000, 4_400, 6_000, 10_000)
-OF_PEERS = ("cut", "one_way", "cut_pair", "split", "flap", "reset", "slow_link", "hand_over", "stall_leader")
+OF_PEERS = (
+    *("cut", "one_way", "cut_pair", "split", "flap", "reset", "slow_link", "hand_over", "stall_leader"),
+    *("slow_disk", "slow_disks", "power_of_slow", "power_in_election"),
+)
+"""A lone node has none of these. Its Raft thread blocks until its disk has written, which a simulated thread cannot."""
 FLAP_MS = (50, 200, 700)
 LATE_MS = (20, 150, 400)
 JUMPS_MS = (-86_400_000, -3_000, 3_000, 86_400_000)
 
 
 class ClusterFaults(Faults):
-    """It has the kinds of the storage only with `has_storage`, and those of a pair of nodes only if there is one."""
+    """It has the kinds of the storage only with `has_storage`, and those of `OF_PEERS` only with several nodes."""
 
     def __init__(self, *, has_storage: bool, **options: Any) -> None:
         super().__init__(more=(*_MORE, *_OF_THE_STORAGE), never_calm=True, **options)
