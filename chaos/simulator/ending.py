@@ -47,6 +47,10 @@ class Ending:
             each.terminate()
         operator.is_settled = False
         self.wait(lambda: operator.is_settled and not self._store.under_way, operator.tidy)
+        operator.leave_timer("last")  # it has to expire although no client writes any more
+        world.run_until(world.now_ns + NS_PER_S)
+        if not self.wait(lambda: not left_over(operator.named)):
+            world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, long after the last client")
         self.wait(self._has_caught_up)
         if not world.failures:
             self._judge()

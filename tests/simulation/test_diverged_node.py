@@ -106,7 +106,7 @@ def test_i3_diverged_node_exits_after_cleanups_pause(number: int, planted: Plant
 
 @pytest.mark.parametrize("number", SEEDS[:2])
 def test_i3_diverged_majority_still_pauses_cleanups(number: int, spreading: Planted) -> None:
-    result = simulate(number, ("cut",))  # naming a fault keeps the members from changing
+    result = simulate(number, ("cut", "timer"))  # naming a fault keeps the members from changing
     assert len({*spreading.restored_wrong}) == 2
     (violation, *_) = result.violations
     assert "died of a bug: StateDiverged" in violation, violation

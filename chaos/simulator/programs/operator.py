@@ -14,7 +14,7 @@ from garbagetruck.chaos.simulator.programs.stores import DATABASE
 from garbagetruck.chaos.simulator.programs.workers import WORKERS
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.chaos.simulator.world import Process, ProcessClock
-from garbagetruck.client import Brake, CleanupSettings, GarbageTruckError, Refused, Resource, Truck
+from garbagetruck.client import Brake, Cleanup, CleanupSettings, GarbageTruckError, Refused, Resource, Truck
 from garbagetruck.client.errors import Gone, RequestTooOld
 from garbagetruck.cluster.access.grants import proof_line
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
@@ -31,7 +31,7 @@ BRAKE = Brake(enabled=True, holders_min=2, share=0.3, window_ms=2_000)
 BRAKE_OF_FLEET = Brake(enabled=True, holders_min=3, share=0.5, window_ms=10_000)
 READ_S, RECENT = (0.05, 0.5), 8
 """The pause between two reads, each of one of so many latest leases."""
-AGAIN_S = 0.1
+AGAIN_S, LAST_TTL_S = 0.1, 1.5
 
 
 class Operator:
@@ -119,6 +119,18 @@ class Operator:
                     latest = list(oracle.model.by_lease.values())[-RECENT:]
                     if ids := [each.lease_id for each in latest if not each.key.startswith("fleet/")]:
                         reads.create_task(read(chance.choice(trucks), chance.choice(ids)))
+
+    def leave_timer(self, thing: str) -> None:
+        """Write a thing under a short timer."""
+
+        async def leave(truck: Truck) -> None:
+            lease = await truck.acquire(thing, ttl=LAST_TTL_S, cleanup=Cleanup(STORE, path=thing))
+            if self._application.leases.protected(lease.id) and self._application.stores.own.write(
+                thing, lease.fencing_token
+            ):
+                self._application.oracle.written[thing] = lease.fencing_token
+
+        self.run(leave)
 
     def tidy(self) -> None:
         """Do what `status` advises, end the long graces, and empty the queue of tickets. Call it when no job runs."""
