@@ -60,8 +60,7 @@ def call(
                 return await work(truck)
             except (errors.ResourceNotFound, errors.CleanupNotFound):
                 if locates and (found := await locate(invocation, truck)):
-                    there = advised(found[0], "resource explain", found[0].resource)
-                    note(f"Namespace {found[0].namespace} knows {printable(found[0].resource)}; see {there}.")
+                    note(pointer_to(found[0], "knows"))
                 raise
 
     try:
@@ -92,7 +91,17 @@ async def locate(invocation: Invocation, truck: Truck) -> tuple[Invocation, Stor
                             found.append(
                                 (dataclasses.replace(there, resource=name), await client.resources.explain(name))
                             )
-    return min(found, key=lambda each: each[1].resource is None or each[1].resource.state == "cleaned", default=None)
+    return min(found, key=lambda each: is_over(each[1]), default=None)
+
+
+def is_over(story: Story) -> bool:
+    return story.resource is None or story.resource.state == "cleaned"
+
+
+def pointer_to(there: Invocation, verb: str) -> str:
+    """A sentence about what `locate` has found."""
+    explain = advised(there, "resource explain", there.resource)
+    return f"Namespace {there.namespace} {verb} {printable(there.resource)}; see {explain}."
 
 
 def _may_read(grant: Grant, namespace: str, name: str) -> bool:

@@ -17,7 +17,7 @@ from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
-from garbagetruck.base.waits import ROUTINE
+from garbagetruck.base.waits import ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in, read_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -934,6 +934,7 @@ def _why_it_stays(invocation: Invocation, resource: Resource, host: str) -> tupl
         return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
     if _hosts_of(resource) != {host}:
         return "CLEANUP_CONFLICT", f"it stays, because it has a cleanup elsewhere, too; {forget} gives up all of them"
-    is_renewed = any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
+    end = resource.expected_end  # only this shows an older node's heartbeat before its first renewal
+    is_renewed = (end and end.kind == Wait.LEASE) or any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
     remedy = f"repeat the command when that lease has ended, or run {forget}"
     return ("RESOURCE_IN_USE", f"it stays, because a program may still renew it; {remedy}") if is_renewed else None

@@ -27,7 +27,16 @@ from garbagetruck.cli.arguments.flags import (
     positive_duration_ms,
     read_choices,
 )
-from garbagetruck.cli.calling import PAGE_ITEMS_MAX, across_namespaces, call, locate, print_listing, together
+from garbagetruck.cli.calling import (
+    PAGE_ITEMS_MAX,
+    across_namespaces,
+    call,
+    is_over,
+    locate,
+    pointer_to,
+    print_listing,
+    together,
+)
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
@@ -253,24 +262,29 @@ def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
     "explain",
     examples=["garbagetruck resource explain uploads/42", "garbagetruck resource explain uploads/42 -o json"],
 )
-def explain(invocation: Invocation, resource: Name) -> None:
+def explain(invocation: Invocation, context: typer.Context, resource: Name) -> None:
     """Explain why a resource was or was not cleaned.
 
-    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup. A path or
-    an s3:// URL is also looked up in the other namespaces that you may see.
+    It shows leases, obstacles, attempts, keeps and operators' actions, also for some time after the cleanup. Unless you
+    name a namespace, a path or an s3:// URL is also looked up in the others that you may see.
     """
+    is_named = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
+    is_text = invocation.output in {Output.TABLE, Output.WIDE}
 
     async def work(truck: Truck) -> tuple[Invocation, Story]:
         try:
-            return invocation, await truck.resources.explain(resource)
+            story = await truck.resources.explain(resource)
         except (NotFound, PermissionDenied):
-            if (found := await locate(invocation, truck)) is None:
+            if is_named or (found := await locate(invocation, truck)) is None:
                 raise
-        note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
-        return found
+            note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
+            return found
+        if is_over(story) and (found := await locate(invocation, truck)) and not is_over(found[1]):
+            (say if is_text else note)(pointer_to(found[0], "still has"))
+        return invocation, story
 
     try:
-        invocation, story = call(invocation, work, locates=False)
+        invocation, story = call(invocation, work, locates=is_named)
     except typer.Exit as ended:
         path = Path(resource)
         is_here = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
@@ -278,7 +292,7 @@ def explain(invocation: Invocation, resource: Name) -> None:
             note(f"A temporary thing is named after its absolute path: {os.path.realpath(path)}")
         raise
     resource = invocation.resource
-    if invocation.output in {Output.TABLE, Output.WIDE}:
+    if is_text:
         invocation = about(invocation, resource, cleanups_in(story.resource))
         for line in story_lines(resource, story):
             advice = next((each.advice for each in story.obstacles if each.description in line), ())
@@ -371,7 +385,7 @@ def story_lines(name: str, story: Story) -> list[str]:
         lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {ERASING}"]
     resource = story.resource
     if resource is not None:
-        is_over = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
+        is_cleaned = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
         cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
         steps = [
             f"  cleanup {number} {each['handler']} on {each['target']}{shapes.step_end(each)}"
@@ -381,7 +395,7 @@ def story_lines(name: str, story: Story) -> list[str]:
             "",
             *(steps or [f"  cleanup   {cleanup}"]),
             f"  token     {resource.fencing_token} (this generation began with {resource.generation})",
-            *([] if is_over else [f"  grace     {format_duration(resource.grace_ms)}"]),
+            *([] if is_cleaned else [f"  grace     {format_duration(resource.grace_ms)}"]),
             *([f"  ends      {_expected(resource)}"] if resource.expected_end else []),
             f"  attempts  {resource.attempts}" + (f", last: {resource.last_error}" if resource.last_error else ""),
         ]

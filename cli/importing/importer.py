@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
-from garbagetruck.base.kinds import LeaseKind
+from garbagetruck.base.kinds import LeaseKind, after_renewal
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cli.arguments.cleanups import cleanups_in
@@ -273,8 +273,10 @@ async def _look_up_trials(truck: Truck, holder: str, batch: list[ImportLine]) ->
 
 
 def _trial_ms(lease: LeaseSummary, holder: str) -> int:
-    """The TTL of a lease that an import by this holder may have taken; else 0."""
-    return lease.ttl_ms if lease.holder == holder and lease.kind == LeaseKind.TIMER else 0
+    """The TTL of a lease that an import by this holder may have taken; else 0. A renewal can change its kind."""
+    was_renewed = not lease.session_id and lease.renewed_ms > lease.created_ms
+    kind = after_renewal(lease.ttl_ms) if was_renewed else LeaseKind.TIMER
+    return lease.ttl_ms if lease.holder == holder and lease.kind in {LeaseKind.TIMER, kind} else 0
 
 
 def _fingerprint(known: Resource) -> int:

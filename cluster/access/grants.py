@@ -81,6 +81,8 @@ class Grant:
     """The grants that take some of its default holders, as `web-api` does from `web`. They are not in the digest."""
     spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """The targets that the paths and URLs in `cleanups` mean on this node: see `spellings`."""
+    explained: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    """`cleanups` as a refusal lists them: an entry that names a store and allows nothing says why."""
 
     def can(self, verb: str) -> bool:
         return verb in ROLES[self.role]
@@ -250,7 +252,7 @@ def _grant(name: str, table: object) -> Grant:
         if "handlers" not in lists:
             raise GrantsError(f'{name}.handlers: is missing; name the handlers that it works for, as in ["carts"]')
         lists["cleanups"] = tuple(map(worker_prefix, lists["handlers"]))
-    return Grant(name, role, requests_per_second=rate, longer=(), spelled=(), **lists)
+    return Grant(name, role, requests_per_second=rate, longer=(), spelled=(), explained=(), **lists)
 
 
 def _list(name: str, key: str, entries: object) -> tuple[str, ...]:

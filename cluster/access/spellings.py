@@ -56,14 +56,17 @@ class Spellings:
 
     def applied(self, grants: Grants) -> Grants:
         """The same grants, each with the targets that its entries mean."""
-        by_name = {
-            name: replace(
-                grant, spelled=tuple(each for entry in grant.cleanups for each in self._meaning(grant, entry)[0])
-            )
-            for name, grant in grants.by_name.items()
-        }
+        by_name = {name: self._applied(grant) for name, grant in grants.by_name.items()}
         by_proof = {proof: Proven(by_name[grant.name], ends_ms) for proof, (grant, ends_ms) in grants.by_proof.items()}
         return Grants(by_name, by_proof, grants.digest)
+
+    def _applied(self, grant: Grant) -> Grant:
+        spelled, explained = list[str](), list[str]()
+        for entry in grant.cleanups:
+            targets, problem = self._meaning(grant, entry)
+            spelled += targets
+            explained.append(entry if problem in {"", UNMATCHED} else f"{entry} [allows nothing: it {problem}]")
+        return replace(grant, spelled=tuple(spelled), explained=tuple(explained))
 
     def warnings(self, grants: Grants) -> Iterator[str]:
         """A sentence for each entry that allows nothing."""
@@ -83,6 +86,8 @@ class Spellings:
             return (), "leads through a symbolic link that another user could change; write the real path"
         found = {each.prefix: target for each in named if each.prefix and (target := _target(entry, path, each))}
         targets = sorted(set(found.values()))
+        if not targets and any(_reaches(_FILE + path, each.spelling) for each in named if each.prefix):
+            return (), f'names the place from which a store has moved; write the new path, or "{_FILE}{path}"'
         if not targets or any(_reaches(entry, each.spelling) for each in self._all):
             is_possible = "://" not in entry and any(_reaches(entry, each.spelling) for each in named)
             return (), "" if is_possible else UNMATCHED

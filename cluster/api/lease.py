@@ -393,7 +393,7 @@ def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[
             error.message += f"; you may use: {choices}"
         raise
     if not grant.may_clean(cleanup.target):
-        rights.deny(f'have "{cleanup.target}" deleted', grant.cleanups)
+        rights.deny(f'have "{cleanup.target}" deleted', grant.explained or grant.cleanups)
     return cleanup
 
 

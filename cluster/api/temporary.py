@@ -324,7 +324,8 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
         if found.is_kept and not (may_keep and machine.features.target_keeps):
             return temporary_pb2.KeepResponse(place=thing.place)
         if not may_keep:
-            call.rights.deny(f"keep {location}, which takes the right to have it deleted", call.rights.grant.cleanups)
+            allowed = call.rights.grant.explained or call.rights.grant.cleanups
+            call.rights.deny(f"keep {location}, which takes the right to have it deleted", allowed)
         if not machine.features.target_keeps:
             why = f"a keep without a lease needs feature level {Features.target_keeps.level}; upgrade every node first"
             raise errors.of_refusal(Refused(Reason.FEATURE_NOT_ENABLED, why))

@@ -17,7 +17,8 @@ async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
     place, old, new, grants = prepared(tmp_path / "up"), tmp_path / "old", tmp_path / "new", tmp_path / "grants.toml"
     (tmp_path / "alias").symlink_to("new")
     (tmp_path / "ann").write_text(token("ann"))
-    grants.write_text(grant("ann", "admin", cleanups=["*"]) + grant("app", "client", cleanups=[f"{tmp_path}/alias/t/"]))
+    allowed = [f"{tmp_path}/alias/t/", f"{old}/u/"]
+    grants.write_text(grant("ann", "admin", cleanups=["*"]) + grant("app", "client", cleanups=allowed))
     check = f"garbagetruck access check {grants} --token-file {tmp_path}/ann --endpoints {place.api}"
 
     def configure(root):
@@ -47,11 +48,11 @@ async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
             await acquire(app, "t/a")
         await as_printed(f"garbagetruck handler accept data --yes --token-file {tmp_path}/ann --endpoints {place.api}")
         assert await acquire(app, "t/a") == f"file:{old}/t/a"
-        with pytest.raises(PermissionDenied):
+        with pytest.raises(PermissionDenied, match=f'store has moved; write the new path, or "file:{old}/u/"'):
             await acquire(app, "u/a")
         async with app.temp_file(new / "t") as made:
             assert made.path.parent == new / "t"
-        assert (await as_printed(check)).output.splitlines()[1:] == ["It changes nothing."]
+        assert (await as_printed(check)).output.count("allows nothing") == 1
 
 
 async def test_renamed_things_raise_no_alarm_but_wrong_paths_do(tmp_path):

@@ -67,7 +67,8 @@ def test_entry_allows_its_place_and_no_more(entry, allowed, refused):
 @pytest.mark.parametrize(
     ("entry", "why"),
     [
-        *((each, "matches no store") for each in ("/old/a/", "/mnt/v", "file:/none/", "s3://none/", "worker:/cars/")),
+        ("/old/a/", "a store has moved"),
+        *((each, "matches no store") for each in ("/mnt/v", "file:/none/", "s3://none/", "worker:/cars/")),
         ("s3:/media/uploads/", "matches no store"),
         ("s3://media", "whole store"),
         ("file:/mnt/v1", "whole store"),

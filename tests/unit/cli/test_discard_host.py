@@ -3,7 +3,9 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
+from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
@@ -95,6 +97,17 @@ async def test_i15_what_is_renewed_held_or_also_elsewhere_stays(api):
         await as_printed(each["message"].split("`")[1])
     await output_of(api, f"{DISCARD} --yes")
     assert not any(is_tracked(api, name) for name in refusals)
+
+
+async def test_i15_promised_lease_of_an_older_node_stays(api, monkeypatch):
+    """Such a node sends no kind, and shows the promise only in the expected end."""
+    message = translate.lease_message
+    monkeypatch.setattr(translate, "lease_message", lambda view, *more: message(replace(view, kind=""), *more))
+    lease(api, "promised", renewed=True)
+    lease(api, "timer")
+    assert (await fields(api, "resource get promised"))["leases"][0]["kind"] == "timer"
+    assert "may still renew" in await output_of(api, f"{DISCARD} --yes", exits=1)
+    assert (is_tracked(api, "promised"), is_tracked(api, "timer")) == (True, False)
 
 
 async def test_named_namespace_narrows_it(api):

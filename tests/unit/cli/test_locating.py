@@ -2,9 +2,12 @@
 
 import pytest
 
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases, ReportCleanup
 from tests.unit.api.callers import grant, token
 from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import fields, output_of
+from tests.unit.cli.test_discard_host import GONE, claim, on
 
 GRANTS = grant("ann", "admin") + grant("tenant", "viewer", ["media"]) + grant("stranger", "viewer", ["default"])
 
@@ -31,6 +34,24 @@ async def test_explain_finds_a_path_elsewhere(api, tmp_path, typed):
 
 async def test_explain_says_where_it_found_a_url(api):
     assert "s3://media/tmp/b/ in namespace media" in await output_of(api, "resource explain s3://media/tmp/b")
+
+
+async def test_explain_stays_in_a_named_namespace(api, tmp_path, monkeypatch):
+    assert "-n media" in await output_of(api, f"resource explain {tmp_path}/a -n default", 4)
+    monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", "default")
+    assert "-n media" in await output_of(api, f"resource explain {tmp_path}/a", 4)
+
+
+@pytest.mark.parametrize("flags", ["", "-n default", "-o json"])
+async def test_explain_of_a_cleaned_path_names_the_live_one(api, tmp_path, flags):
+    name = f"{tmp_path}/a"
+    api.gateway.apply(AcquireLease(api.gateway.clock_ms, "default", "", "old", name, "h", 60_000, "", on(GONE, "a")))
+    api.gateway.apply(ReleaseLeases(api.gateway.clock_ms, "default", ("old",)))
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
+    api.gateway.apply(ReportCleanup("default", name, claim(api, name), ReportResult.DONE))
+    assert (await fields(api, f"resource get {name}"))["state"] == "cleaned"
+    assert f"Namespace media still has {name}" in await output_of(api, f"resource explain {name} {flags}")
+    assert "media" not in await output_of(api, f"resource explain {name} {flags} --token-file stranger")
 
 
 @pytest.mark.parametrize("line", ["resource get", "resource hold --reason x", "resource forget --reason x --yes"])

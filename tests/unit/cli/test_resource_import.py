@@ -151,6 +151,16 @@ async def test_i6_repeated_import_is_idempotent() -> None:
             assert len(resource.leases) == 1
 
 
+async def test_i6_renewed_trial_is_already_there() -> None:
+    async with stand() as api, connect(f"127.0.0.1:{api.port}") as truck:
+        trial = await truck.acquire("a", holder="importer", ttl="30m", cleanup="file:path=a")
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 1_000)
+        await truck.renew(trial.id, ttl="1h")
+        assert (await truck.get_lease(trial.id)).kind == "heartbeat"
+        await import_batch(truck, read(line("a") | {"ttl": "30m"}), "importer", again := ImportReport())
+        assert (again.imported, again.already_there) == (0, 1)
+
+
 async def test_i6_resent_batch_applies_once() -> None:
     """Nobody knew of it when the next look was taken, so it is sent again: under the id that follows from its lines."""
     request_id = request_id_of(wanted("a", "b"), "importer")
