@@ -580,9 +580,15 @@ class LeaseCalls(Service):
         )
 
     async def release(
-        self, lease_id: str, timeout: float | None, *, keep_resource: bool, on_behalf: bool = False
+        self,
+        lease_id: str,
+        timeout: float | None,
+        *,
+        keep_resource: bool,
+        on_behalf: bool = False,
+        moved_away: bool = False,
     ) -> None:
-        options = (("keep_resource", keep_resource), ("on_behalf", on_behalf))
+        options = (("keep_resource", keep_resource), ("on_behalf", on_behalf), ("moved_away", moved_away))
         await send(self._caller, RELEASE, lease_id, timeout, options, alone=not lease_id)
 
     async def release_many(

@@ -226,9 +226,10 @@ class Heartbeat {
   }
 
   /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
-  async #release(key, { keepResource, timeoutMs }) {
+  async #release(key, how) {
+    const { keepResource } = how;
     const lease = this.#held(key);
-    const releasing = this.#change(() => this.#sendRelease(this.#held(key), keepResource, timeoutMs));
+    const releasing = this.#change(() => this.#sendRelease(this.#held(key), how));
     lease.releases.add(releasing);
     try {
       await releasing;
@@ -244,11 +245,11 @@ class Heartbeat {
     }
   }
 
-  async #sendRelease(lease, keepResource, timeoutMs) {
+  async #sendRelease(lease, { keepResource, movedAway, timeoutMs }) {
     const wasLeaving = lease.leaving;
     lease.leaving = true;
     try {
-      await call("LeaseService.Release", { leaseId: lease.record.id, keepResource }, timeoutMs);
+      await call("LeaseService.Release", { leaseId: lease.record.id, keepResource, movedAway }, timeoutMs);
     } catch (error) {
       lease.leaving = wasLeaving || mayHaveApplied(error);
       this.#mayCountOthers ||= mayHaveApplied(error);

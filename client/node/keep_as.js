@@ -112,6 +112,7 @@ async function copy(block, place, mode, timeoutMs) {
         if ((dir !== usual || inRoots.includes(dir)) && !REFUSES_COPY.test(error.reason ?? error.code)) throw error;
         problems.push(error.message);
       });
+      inner.place = made;
       const file = made && locationOf(made);
       if (!file || !(await canRename(file, destination))) continue;
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file

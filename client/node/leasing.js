@@ -211,8 +211,10 @@ class Leasing {
   /** End the leases of a block, except those that a keep or a loss has ended. */
   async end(block) {
     this.blocks.delete(block);
+    const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
-    const results = await Promise.allSettled(held.map((each) => leave(each, {})));
+    const end = (each) => leave(each, { movedAway: isMoved && each === block.lease });
+    const results = await Promise.allSettled(held.map(end));
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }

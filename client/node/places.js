@@ -152,6 +152,11 @@ async function isMissing(place) {
   return !isInBucket(place) && !(await statOf(locationOf(place)));
 }
 
+/** Whether the file system says so. After any other error the name may still be there. */
+async function isNameGone(place) {
+  return !isInBucket(place) && fs.lstat(locationOf(place)).then(() => false, ({ code }) => code === "ENOENT");
+}
+
 /** Why this process must not use a place that a node gave it for the place `asked`; empty if it may. */
 async function sightProblem(place, asked) {
   const { root, rootId, host } = place;
@@ -268,6 +273,6 @@ async function createLikeParent(folder) {
 
 module.exports = {
   BUCKET_SCHEME, DRAWN_NAME, SET_GROUP, asTyped, cleanerProblem, create, follow, ignoring, isInBucket, isMissing,
-  isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName, realName, seenRoot, sightProblem, upwards,
-  withParents,
+  isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName, realName, seenRoot, sightProblem,
+  upwards, withParents,
 };

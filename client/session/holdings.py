@@ -241,6 +241,10 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         """Give up a block whose body will not run. Any thread may call it."""
         self._holdings.abandon(self._tracked)
 
+    def note_moved_away(self) -> None:
+        """Have the release say that the thing's name is gone. Any thread may call it."""
+        self._tracked.moved_away = True
+
     @override
     def _recreate_cm(self) -> "Block":
         """`AsyncContextDecorator` asks for this before each call."""

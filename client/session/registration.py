@@ -395,7 +395,9 @@ class Registration:
         while True:
             lease_id = tracked.lease.id
             try:
-                return await self._lease_calls.release(lease_id, timeout, keep_resource=keep_resource)
+                return await self._lease_calls.release(
+                    lease_id, timeout, keep_resource=keep_resource, moved_away=tracked.moved_away
+                )
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_recover(tracked, error, is_first=is_first):
                     await self._recover(tracked, self._caller.within_s(timeout))

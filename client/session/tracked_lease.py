@@ -60,6 +60,8 @@ class TrackedLease:
     """Only `note` changes it."""
     leaving: bool = False
     """A release was sent, and may have been applied."""
+    moved_away: bool = False
+    """Its block has seen that the thing's name is gone. The release says so."""
     lease: Lease = field(init=False)
     """Set when the acquire is answered."""
     incarnation: Incarnation = UNKNOWN_INCARNATION

@@ -476,6 +476,9 @@ class Temporary(ShortTracebacks, ABC):
     async def _exit(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
         connection = self._leasing.caller.connection
+        may_look = was_open and not self._is_part and may_wait()  # a disk that hangs must not stop the heartbeats
+        if may_look and self._block is not None and places.is_name_gone(self._entered_place()):
+            self._block.note_moved_away()
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
             if was_open:

@@ -148,6 +148,16 @@ def is_missing(place: Place) -> bool:
     return not is_in_bucket(place) and not _exists(path_of(place))
 
 
+def is_name_gone(place: Place) -> bool:
+    """Whether the file system says so. After any other error the name may still be there."""
+    try:
+        if not is_in_bucket(place):
+            path_of(place).lstat()
+    except OSError as error:
+        return error.errno == errno.ENOENT
+    return False
+
+
 def _exists(path: Path) -> bool:
     """`Path.exists` is false after other errors, too."""
     try:

@@ -241,6 +241,8 @@ async def _release(
         operation = replace(operation, on_behalf=True, actor=call.actor(getattr(request, "actor", "")), reason=reason)
         if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
             operation = replace(operation, unanswered=True)
+    elif request.moved_away and call.node.machine.features.moved_things:
+        operation = replace(operation, moved_away=True)
     return _with_denied(await call.submit(operation, LeasesReleased), denied)
 
 
@@ -434,12 +436,11 @@ def _checked_acquire(
         labels = translate.labels(request.labels)
     cleanup: CleanupSpec | None = None
     later: Sequence[CleanupSpec] = ()
-    is_verified = False
     if request.cleanups:
         cleanup, *later = _cleanups(call, request)
     elif request.HasField("cleanup"):
         cleanup = _cleanup(call, request.cleanup, _recorded(call, request))
-        if is_verified := request.HasField("root"):
+        if request.HasField("root"):
             places.check_root(call, request.root, cleanup)
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
     features = call.node.machine.features
@@ -463,7 +464,6 @@ def _checked_acquire(
         unkeep_all=request.unkeep_all and features.several_keepers,
         lost_generation=request.lost_generation if features.comebacks else 0,
         ticket_id=_ticket_id(call, ticket) if (ticket := request.ticket) else "",
-        place_verified=is_verified and features.verified_places,
     )
     call.check(asked)
     return call.with_certificate(asked) if features.generations else _for_older_members(call, asked)

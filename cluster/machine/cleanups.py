@@ -419,7 +419,7 @@ def _count(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
     nothing = outcome is ALREADY_GONE
     if outcome is KEPT:
         tally = replace(known, kept=known.kept + 1)
-    elif nothing and resource.place_verified:
+    elif nothing and resource.moved_away:
         tally = replace(known, already_gone=known.already_gone + 1, moved_away=known.moved_away + 1)
     else:
         tally = replace(

@@ -212,8 +212,8 @@ class Features:
     """An open ticket admits one lease at a time past alarms, quotas and rates: see `comebacks`."""
     target_keeps = Since(10)
     """A target can be kept without a lease, and a restore records where its backup ended: see `target_keeps`."""
-    verified_places = Since(10)
-    """A resource records that its place was verified. If its cleanup finds nothing, that is no sign of a wrong path."""
+    moved_things = Since(10)
+    """A release can say that the thing's name is gone. A cleanup that then finds nothing raises no alarm."""
 
 
 @lru_cache(maxsize=16)

@@ -309,6 +309,8 @@ def _release_one(state: State, lease_id: str, operation: ReleaseLeases) -> Refus
             return refusal
         for each in _unswept_others(state, lease):
             end_with_session(state, each)
+    if operation.moved_away:
+        transitions.mark_moved(state, state.resources[lease.namespace, lease.resource])
     kept = operation.keep_resource and state.features.lease_history
     _release(state, lease, operation, EndReason.KEPT if kept else EndReason.RELEASED, keep=operation.keep_resource)
     return None

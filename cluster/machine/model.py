@@ -471,8 +471,8 @@ class Resource(Record, frozen=True):
     """(id, the first stamp at which it is over) for each hold that ends by itself."""
     held_until_ms: int = 0
     """When such a hold ended last. The grace counts from then, if the last lease ended earlier."""
-    place_verified: bool = False
-    """Its thing was made exactly where its cleanup points. Feature level 10."""
+    moved_away: bool = False
+    """Since the latest acquire, a holder has seen that the thing's name is gone. Feature level 10."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -671,7 +671,7 @@ class Cleaned(Record, frozen=True):
     trashed: int = 0
     """Cleanups that moved their target into a trash. Each step counts."""
     moved_away: int = 0
-    """Those of `already_gone` whose place was verified, so the program has moved the thing. `recent` omits them."""
+    """Those of `already_gone` that a program had renamed or removed. `recent` omits them."""
 
     @property
     def looked_at(self) -> int:

@@ -179,8 +179,6 @@ class AcquireLease(Entry, frozen=True):
     is_ticket: bool = False
     ticket_id: str = ""
     """The lease of the ticket by which the holder has the resource."""
-    place_verified: bool = False
-    """The node has verified that the holder makes the thing exactly where `cleanup` points."""
 
 
 class RenewLeases(Entry, frozen=True):
@@ -207,6 +205,8 @@ class ReleaseLeases(Entry, frozen=True):
     reason: str = ""
     unanswered: bool = False
     """With `on_behalf`: the holder never got these leases. One may have been a comeback, which it can then repeat."""
+    moved_away: bool = False
+    """The holder has seen that the name of each thing is gone."""
 
 
 class KeepTarget(Entry, frozen=True):

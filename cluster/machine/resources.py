@@ -214,9 +214,7 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
         grace_ms = operation.grace_ms
         if not state.features.retiming:
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
-        attached = transitions.create(
-            state, lease, _asked_cleanups(operation), grace_ms, place_verified=operation.place_verified
-        )
+        attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms)
     else:
         attached = _join(state, operation, resource, lease)
     if operation.unkeep:

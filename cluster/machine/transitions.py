@@ -44,6 +44,7 @@ Cause = Literal[
     "end_last_lease",
     "mark_expired",
     "mark_renewed",
+    "mark_moved",
     "change_holds",
     "end_grace",
     "retime",
@@ -77,6 +78,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "end_last_lease": ORPHANED,
         "mark_expired": LIVE,
         "mark_renewed": LIVE,
+        "mark_moved": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
     },
@@ -150,9 +152,7 @@ def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource
 # -- Leases and holds --------------------------------------------------------------------------------------------------
 
 
-def create(
-    state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, *, place_verified: bool
-) -> Resource:
+def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int) -> Resource:
     """Begin a generation with its first lease."""
     resource = Resource(
         namespace=lease.namespace,
@@ -168,7 +168,6 @@ def create(
         fencing_token=lease.token,
         created_ms=state.clock_ms,
         steps=_steps(cleanups),
-        place_verified=place_verified,
     )
     state.add_resource(resource)
     return resource
@@ -186,7 +185,7 @@ def acquire(
         resource,
         cleanup=cleanups[0] if cleanups else resource.cleanup,
         steps=_steps(cleanups) if cleanups else resource.steps,
-        place_verified=resource.place_verified and not cleanups,
+        moved_away=False,
         grace_ms=max(resource.grace_ms, grace_ms),
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,
@@ -243,6 +242,11 @@ def mark_expired(state: State, resource: Resource, holder: str) -> None:
 def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
     """Record that this lease is no timer, at a level without kinds. The revision stays."""
     return _move(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
+
+
+def mark_moved(state: State, resource: Resource) -> None:
+    """Record that a holder saw its thing's name gone. That explains only a single cleanup. The revision stays."""
+    _move(state, "mark_moved", resource, replace(resource, moved_away=resource.steps is None), revisions=0)
 
 
 def change_holds(

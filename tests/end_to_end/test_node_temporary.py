@@ -768,6 +768,23 @@ async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
     await until_gone(path)
 
 
+async def test_only_a_name_that_went_within_its_block_raises_no_alarm(run, cluster, folder):
+    """Each case fills more than half of the 50 cleanups that the alarm looks at."""
+
+    async def is_alarmed_after(step):
+        body = f"await Promise.all(Array.from({{ length: 30 }}, async (_, n) => {{ {step} }}));"
+        await run("const { folder } = given;" + body, folder=folder)
+        await eventually(lambda: not any(str(folder) in each.target for each in cluster.operator.resources.list()))
+        return bool(cluster.operator.status().cleanup.finds_nothing)
+
+    (folder / "source").touch()
+    assert not await is_alarmed_after("""
+        await tempFile(folder, { graceMs: 0 }, (file) => fs.renameSync(file.path, `${folder}/renamed${n}`));
+        await use(`${folder}/source`, (file) => file.keepAs(`${folder}/copied${n}`));
+    """)
+    assert await is_alarmed_after("fs.rmSync(await tempFile(folder, { graceMs: 2000 }, (file) => file.path));")
+
+
 async def test_aborted_hand_over_leaves_no_ticket(run):
     body = """
         const stop = new AbortController();

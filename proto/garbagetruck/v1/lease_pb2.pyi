@@ -854,6 +854,7 @@ class ReleaseRequest(_message.Message):
     LEASE_ID_FIELD_NUMBER: _builtins.int
     KEEP_RESOURCE_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
+    MOVED_AWAY_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -870,6 +871,10 @@ class ReleaseRequest(_message.Message):
     """The caller is not the holder, which may rely on the lease until its deadline. The lease ends now, and the cleanup
     waits as if it had expired then. Without effect until every member has version 0.2.
     """
+    moved_away: _builtins.bool
+    """The holder has seen that the thing's name is gone, because a program renamed or removed it. If the cleanup then
+    finds nothing, that does not count for `finds_nothing`. Without effect until every member has version 0.5.
+    """
     def __init__(
         self,
         *,
@@ -878,10 +883,11 @@ class ReleaseRequest(_message.Message):
         lease_id: _builtins.str = ...,
         keep_resource: _builtins.bool = ...,
         on_behalf: _builtins.bool = ...,
+        moved_away: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "lease_id", b"lease_id", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "lease_id", b"lease_id", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -927,6 +933,7 @@ class BatchReleaseRequest(_message.Message):
     ACQUIRE_REQUEST_IDS_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    MOVED_AWAY_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of all leases. Empty = "default"."""
     request_id: _builtins.str
@@ -945,6 +952,8 @@ class BatchReleaseRequest(_message.Message):
     """Only with `acquire_request_ids`: the session of those acquires."""
     actor: _builtins.str
     """The operator's name, for the history, at most 256 bytes. A grant's name replaces it."""
+    moved_away: _builtins.bool
+    """As in ReleaseRequest, for each of `lease_ids`."""
     @_builtins.property
     def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The leases, at most 1,000, each 1 to 64 bytes."""
@@ -969,10 +978,11 @@ class BatchReleaseRequest(_message.Message):
         acquire_request_ids: _abc.Iterable[_builtins.str] | None = ...,
         session_id: _builtins.str = ...,
         actor: _builtins.str = ...,
+        moved_away: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

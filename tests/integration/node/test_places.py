@@ -1,12 +1,16 @@
 """One whole node, and the places that grants and programs name."""
 
+import asyncio
+
 import pytest
 from structlog.testing import capture_logs
 
 import garbagetruck
 from garbagetruck import Cleanup
 from garbagetruck.client.errors import PermissionDenied
+from garbagetruck.client.temporary import places
 from garbagetruck.cluster.local.layout import UpOptions, plan, prepare
+from garbagetruck.v1.temporary_pb2 import Place
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token
@@ -55,18 +59,38 @@ async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
         assert (await as_printed(check)).output.count("allows nothing") == 1
 
 
-async def test_renamed_things_raise_no_alarm_but_wrong_paths_do(tmp_path):
-    place = prepared(tmp_path)
+async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(tmp_path, monkeypatch):
+    place = prepared(tmp_path / "up")
     async with running(place, bootstrap=True) as node, garbagetruck.connect(place.api, timeout=30) as truck:
         await node.become_ready()
-        await eventually(lambda: node.core.machine.features.verified_places)
+        await eventually(lambda: node.core.machine.features.moved_things)
         for number, make in enumerate((truck.temp_file, truck.temp_dir) * 2):
             async with make() as made:
-                made.path.replace(place.files / f"result{number}")
-        await eventually(lambda: node.core.machine.cleaned("default").already_gone == 4)
-        assert (await truck.status()).cleanup.finds_nothing == ()
-        for name in "abc":
-            await truck.release((await truck.acquire(name, ttl=600, cleanup=f"file:path=mistyped/{name}")).id)
-        await eventually(lambda: node.core.machine.cleaned("default").already_gone == 7)
+                if number < 2:
+                    made.path.replace(place.files / f"result{number}")
+                else:
+                    await made.keep_as(place.files / f"result{number}")
+        for consume in (lambda x: x.keep_as(place.files / "copied"), lambda x: asyncio.to_thread(x.path.unlink)):
+            async with truck.temp_file() as made:
+                ticket = await made.hand_over("1h")
+            async with truck.take_over(ticket) as taken:
+                await consume(taken)
+        await eventually(lambda: (each := node.core.machine.cleaned("default")).already_gone + each.deleted == 7)
+        tally = node.core.machine.cleaned("default")
+        assert (tally.moved_away, tally.looked_at) == (6, 1), "only the source of the copy was left to delete"
+
+        (copy := tmp_path / "copy").mkdir()
+        monkeypatch.setattr(places, "path_of", lambda each: copy / each.path)  # as a mount at the root's path does
+        for _ in range(3):
+            async with truck.temp_file() as made:
+                made.path.write_text("leaks")
+        await eventually(lambda: node.core.machine.cleaned("default").already_gone == 9)
         (notice,) = (await truck.status()).cleanup.finds_nothing
-        assert notice.description.startswith("3 of the last 3 cleanups")
+        assert notice.description.startswith("3 of the last 4 cleanups")
+
+
+def test_only_enoent_shows_that_a_name_is_gone(tmp_path):
+    (tmp_path / "dangling").symlink_to("missing")
+    (tmp_path / "loop").symlink_to("loop")
+    names = ("missing", "dangling", "loop/a")
+    assert [places.is_name_gone(Place(root=str(tmp_path), path=each)) for each in names] == [True, False, False]

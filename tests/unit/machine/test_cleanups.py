@@ -364,17 +364,28 @@ def test_i13_mostly_already_gone_is_flagged(log: MachineDriver) -> None:
 
 
 def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineDriver) -> None:
-    def find_nothing(name: str, *, place_verified: bool) -> bool:
-        granted = log.one(replace(log.acquiring(name, cleanup=file(name)), place_verified=place_verified))
-        log.release(granted.lease.id)
+    def find_nothing(name: str, *, moved_away: bool) -> bool:
+        granted = log.one(log.acquiring(name, cleanup=file(name)))
+        log.one(replace(log.releasing(granted.lease.id), moved_away=moved_away))
         log.one(log.reporting(log.claim(name).token, ReportResult.ALREADY_GONE, name))
         return log.machine.cleaned("default").mostly_finds_nothing
 
-    assert not any(find_nothing(f"renamed{number}", place_verified=True) for number in range(5))
-    assert [find_nothing(name, place_verified=False) for name in "xyz"] == [False, False, True]
-    assert find_nothing("renamed", place_verified=True)
+    assert not any(find_nothing(f"renamed{number}", moved_away=True) for number in range(5))
+    assert [find_nothing(name, moved_away=False) for name in "xyz"] == [False, False, True]
+    assert find_nothing("renamed", moved_away=True)
     found = log.machine.cleaned("default")
     assert (found.already_gone, found.looked_at, found.example) == (9, 3, "z")
+
+
+@pytest.mark.parametrize("is_leased_again", [False, True])
+def test_a_move_counts_until_the_next_acquire(log: MachineDriver, *, is_leased_again: bool) -> None:
+    mover, other = (log.lease("m", cleanup=file("m")).id for _ in range(2))
+    log.one(replace(log.releasing(mover), moved_away=True))
+    if is_leased_again:
+        log.release(log.lease("m").id)
+    log.release(other)
+    log.one(log.reporting(log.claim("m").token, ReportResult.ALREADY_GONE, "m"))
+    assert log.machine.cleaned("default").looked_at == is_leased_again
 
 
 # -- dead letters -------------------------------------------------------------------------------------------------

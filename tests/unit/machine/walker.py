@@ -270,8 +270,6 @@ class Walker:
             return replace(asked, is_ticket=not ticket_id, ticket_id=ticket_id)
         if self.rng.random() < 0.1:
             return replace(asked, generation=self.rng.choice((seen.generation, 1)) if seen is not None else 1)
-        if len(later) == 2 and grace_ms:
-            return self.or_newer(asked, place_verified=True)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
     def note_refusal(self) -> Operation:
@@ -292,7 +290,8 @@ class Walker:
         return RenewLeases(self.at_ms, *self.some_leases(), self.rng.choice((0, 0, 100, 4_000)))
 
     def release(self) -> Operation:
-        return self.or_newer(ReleaseLeases(self.at_ms, *self.some_leases(), self.rng.random() < 0.3), on_behalf=True)
+        asked = ReleaseLeases(self.at_ms, *self.some_leases(), self.rng.random() < 0.3)
+        return self.or_newer(asked, **{"moved_away" if len(asked.lease_ids) == 2 else "on_behalf": True})
 
     def release_holder(self) -> Operation:
         return ReleaseHolder(
