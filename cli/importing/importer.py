@@ -274,9 +274,8 @@ async def _look_up_trials(truck: Truck, holder: str, batch: list[ImportLine]) ->
 
 def _trial_ms(lease: LeaseSummary, holder: str) -> int:
     """The TTL of a lease that an import by this holder may have taken; else 0. A renewal can change its kind."""
-    was_renewed = not lease.session_id and lease.renewed_ms > lease.created_ms
-    kind = after_renewal(lease.ttl_ms) if was_renewed else LeaseKind.TIMER
-    return lease.ttl_ms if lease.holder == holder and lease.kind in {LeaseKind.TIMER, kind} else 0
+    may_be_trial = lease.kind in {LeaseKind.TIMER, after_renewal(lease.ttl_ms)} and not lease.session_id
+    return lease.ttl_ms if lease.holder == holder and may_be_trial else 0
 
 
 def _fingerprint(known: Resource) -> int:

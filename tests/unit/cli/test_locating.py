@@ -2,12 +2,11 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases, ReportCleanup
+from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
 from tests.unit.api.callers import grant, token
 from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import fields, output_of
-from tests.unit.cli.test_discard_host import GONE, claim, on
 
 GRANTS = grant("ann", "admin") + grant("tenant", "viewer", ["media"]) + grant("stranger", "viewer", ["default"])
 
@@ -44,11 +43,13 @@ async def test_explain_stays_in_a_named_namespace(api, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("flags", ["", "-n default", "-o json"])
 async def test_explain_of_a_cleaned_path_names_the_live_one(api, tmp_path, flags):
-    name = f"{tmp_path}/a"
-    api.gateway.apply(AcquireLease(api.gateway.clock_ms, "default", "", "old", name, "h", 60_000, "", on(GONE, "a")))
+    name, cleanup = f"{tmp_path}/a", CleanupSpec("file", (("path", "a"),), "file:/a")
+    api.gateway.apply(AcquireLease(api.gateway.clock_ms, "default", "", "old", name, "h", 60_000, "", cleanup))
     api.gateway.apply(ReleaseLeases(api.gateway.clock_ms, "default", ("old",)))
     api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
-    api.gateway.apply(ReportCleanup("default", name, claim(api, name), ReportResult.DONE))
+    seen = api.gateway.machine.resource("default", name)
+    (claim,) = api.gateway.apply(ClaimCleanup("default", name, seen.generation, seen.revision, "n1", 5_000, "v1"))
+    api.gateway.apply(ReportCleanup("default", name, claim.token, ReportResult.DONE))
     assert (await fields(api, f"resource get {name}"))["state"] == "cleaned"
     assert f"Namespace media still has {name}" in await output_of(api, f"resource explain {name} {flags}")
     assert "media" not in await output_of(api, f"resource explain {name} {flags} --token-file stranger")
