@@ -108,7 +108,7 @@ def test_links_are_followed_up_to_the_root(tmp_path, linked):
     (tmp_path / "links/again").symlink_to(tmp_path / "links/ann")
     (tmp_path / "root/ann/t").symlink_to("../bob")
     for link in "links/ann", "links/again", "root/ann":
-        assert judged(f"{tmp_path}/{link}/t/", linked)[0].spelled == (f"file:{tmp_path}/root/ann/t/",)
+        assert judged(f"{tmp_path}/{link}/t/", linked)[0].spelled == (f"file:{tmp_path / 'root'}/ann/t/",)
 
 
 @pytest.mark.parametrize("flaw", ["mode", "owner"])
