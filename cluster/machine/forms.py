@@ -93,7 +93,7 @@ FORMS = (
     Form(12, 1, op.ReleaseLeases, "keep_resource"),
     Form(15, 7, op.ReleaseLeases, "reason", on_behalf=True),
     Form(24, 9, op.ReleaseLeases, "unanswered", on_behalf=True),
-    Form(125, 10, op.ReleaseLeases, "moved_away"),
+    Form(125, 10, op.ReleaseLeases, "keep_resource", moved_away=True),
     Form(120, 10, op.KeepTarget, "is_repeat"),
     Form(13, 1, op.ReleaseHolder, "limit"),
     Form(16, 7, op.ReleaseHolder, "reason", on_behalf=True),
