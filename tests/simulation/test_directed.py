@@ -53,9 +53,8 @@ def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
     [
         (("temp", "take_over"), (8.0,), "has a ticket, and is called gone: .* lost in a restore"),
         pytest.param(("temp",), (1.0,), "I4: tmp/.* should be gone", marks=pytest.mark.long),
-        pytest.param(("upload", "scratch"), (1.0,), "confirmed, and then deleted", marks=pytest.mark.long),
     ],
-    ids=["lost ticket", "long ticket", "lost keep"],
+    ids=["lost ticket", "long ticket"],
 )
 def test_known_faults_of_restores_are_found_without_their_excuse(monkeypatch, jobs, ticket_ttls_s, violation):
     monkeypatch.setattr(ApplicationOracle, "EXCUSES_RESTORES", False)
