@@ -214,11 +214,14 @@ def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
 
 
 @mutant(
-    guard="keys of a lacking handler", breaks="I17", catcher=in_programs("no_handler", "temp", "use", names="I15: ")
+    guard="keys of a lacking handler",
+    breaks="I17",
+    catcher=in_programs("no_handler", "hand_over", "temp", "use", names="I15: "),
 )
 def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
     """At a node without the bucket's handler, `use` takes no lease."""
     patch.setattr(places, "_refuse_unknown_key", lambda call, place: None)
+    patch.setattr(places, "require_bucket_known", lambda call, place: asyncio.sleep(0))
 
 
 @mutant(guard="a new thing is where its cleanup points", breaks="I4", catcher=in_programs("temp", "slow", names=LEFT))
