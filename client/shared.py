@@ -79,7 +79,7 @@ class SharedClient(TemporaryCalls):
         self._lock.release()
 
     def _after_fork_in_child(self) -> None:
-        self._lock = threading.RLock()
+        self._lock, self._keeps = threading.RLock(), None
 
 
 SHARED = SharedClient()

@@ -14,7 +14,7 @@ const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = requ
 const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
-const { repeatKeeps } = require("./keeps");
+const { repeatKeepsIn } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
@@ -77,6 +77,7 @@ class Heartbeat {
     const { message, firstSent } = await call("SessionService.OpenSession", { ...request, resumes: false });
     await this.#use(message.session);
     [this.#incarnation, this.#announcedId] = [message.header, message.session.id];
+    repeatKeepsIn(message.header.incarnation);
     this.#deadline = { sent: firstSent, ms: message.session.remainingMs };
     return { record: this.#record, deadline: this.#deadline };
   }
@@ -388,7 +389,7 @@ class Heartbeat {
       throw error;
     }
     const isRestored = follows(header, this.#incarnation);
-    if (isRestored) [this.#incarnation, this.#repeatingKeeps] = [header, repeatKeeps()];
+    if (isRestored) [this.#incarnation, this.#repeatingKeeps] = [header, repeatKeepsIn(header.incarnation)];
     else if (this.#announcedId === this.#record.id) return;
     this.#announcedId = this.#record.id;
     tell({ key: this.#key, record: this.#record, event: isRestored ? "restored" : "resumed" });

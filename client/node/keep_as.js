@@ -46,7 +46,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   }
   const { place, named } = await places.placeOfName(typed);
   const [source, destination] = [block.place, place].map(locationOf);
-  if (block.isRenamed && block.renamedTo === destination) return;
+  if (block.renamedTo === destination && (await places.isMissing(block.place))) return;
   block.requireThing("keepAs");
   block.requireLease("keepAs");
   const found = await fs.stat(source);
@@ -56,7 +56,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   await checkDestination(source, destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
-  if (!isAlone) await refuseIfBeingWritten(source);
+  await refuseIfBeingWritten(source);
   if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const problem = await places.sightProblem(kept, place);
@@ -76,15 +76,13 @@ async function checkDestination(source, destination, isFolder) {
   if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
 }
 
-/** A copy would lack what a stream has not written yet. Only Linux tells, by the mode of a descriptor's link. */
+/** The result would lack what a stream has not written yet. Only Linux tells, by the mode of a descriptor's link. */
 async function refuseIfBeingWritten(file) {
   const real = await fs.realpath(file);
   for (const each of await fs.readdir(DESCRIPTORS).catch(() => [])) {
     const link = `${DESCRIPTORS}/${each}`;
     const found = (await fs.readlink(link).catch(() => {})) === real && (await fs.lstat(link).catch(() => {}));
-    if (found?.mode & OWNER_WRITES) {
-      throw invalid("keepAs", `${file} has to be copied, but is still open for writing; close it first`);
-    }
+    if (found?.mode & OWNER_WRITES) throw invalid("keepAs", `${file} is still open for writing; close it first`);
   }
 }
 

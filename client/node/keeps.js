@@ -7,16 +7,25 @@ const { isLasting, isTooOld } = require("./error");
 const { RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const REPEATS_AT_ONCE_MAX = 16;
+const TOKENS_PER_INCARNATION = 2 ** 40;
 
 const keeps = [];
+let latest = { incarnation: 0 };
 
 /** `kept` is the `KeepRequest` that repeats it, with both `place` and `ticket` if the thing has one. */
 function noteKeep(kept) {
   if (keeps.unshift(kept) > RELEASES_REMEMBERED_MAX) keeps.pop();
 }
 
+/** Once for each incarnation that a session meets. */
+function repeatKeepsIn(incarnation) {
+  const isEarlier = ({ earlierToken }) => earlierToken < incarnation * TOKENS_PER_INCARNATION;
+  if (incarnation > latest.incarnation) latest = { incarnation, done: repeatKeeps(keeps.filter(isEarlier)) };
+  return latest.done;
+}
+
 /** Go back from the latest. Returns after one pass; what failed is repeated. */
-async function repeatKeeps(left = [...keeps], failures = 0) {
+async function repeatKeeps(left, failures = 0) {
   const failed = [];
   for (const some of chunks(left, REPEATS_AT_ONCE_MAX)) {
     await Promise.all(some.map((each) => repeat(each).catch(() => failed.push(each))));
@@ -38,4 +47,4 @@ async function repeat(kept, { place, ticket, ...earlier } = kept) {
   }
 }
 
-module.exports = { noteKeep, repeatKeeps };
+module.exports = { noteKeep, repeatKeepsIn };

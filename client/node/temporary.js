@@ -7,7 +7,6 @@
 "use strict";
 
 const { randomBytes } = require("node:crypto");
-const { lstatSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
@@ -164,13 +163,10 @@ class Block {
     return this.#calls.filter(({ call }) => !call.isOver || !call.isWatched).map(({ failure }) => failure);
   }
 
-  /** A program may write the temporary name anew, as for the next checkpoint. */
-  get isRenamed() {
-    return Boolean(this.renamedTo) && !lstatSync(locationOf(this.place), { throwIfNoEntry: false });
-  }
-
+  /** What is written there after a rename may be only a part. */
   requireThing(method) {
-    if (this.isRenamed) throw invalid(method, `keepAs has renamed it; call use(${inspect(this.renamedTo)}, …)`);
+    const remedy = `make a new one, or call use(${inspect(this.renamedTo)}, …)`;
+    if (this.renamedTo) throw invalid(method, `keepAs has renamed it; ${remedy}`);
   }
 
   requireLease(method) {

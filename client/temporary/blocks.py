@@ -11,6 +11,7 @@ import asyncio
 import base64
 import os
 import re
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -115,7 +116,10 @@ class Temporary(ShortTracebacks, ABC):
         """Those of the folders with a link that leads to the thing."""
         self._ticket = ""
         self._unawaited: list[str] = []
-        """The methods that were called under `async with`, and have not begun; and a `keep_as` that has not ended."""
+        """The methods that were called under `async with`, and have not begun."""
+        self._running: list[str] = []
+        self._failed: dict[str, object] = {}
+        """The methods whose latest call has failed, each with the task or thread that has seen that."""
         self._renamed_to: Path | None = None
         self._may_rename = False
         """This block has made the thing, and has neither kept it nor handed it over."""
@@ -251,14 +255,14 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _keep_as(self, typed: Path, mode: int | None, timeout: float | None) -> None:
         destination = places.place_of_name(typed)
-        if self._is_renamed() and self._renamed_to == places.path_of(destination):
+        if self._renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return
         self._require_thing("keep_as")
         self._require_lease("keep_as")
         named = places.spelled_like(destination, typed)
         if self._entered_place().root:  # it is on the same mount, and no root lies within another
             named.mount_point = ""
-        steps = KeepAs(
+        await KeepAs(
             source=self._entered_place(),
             destination=destination,
             mode=mode,
@@ -268,12 +272,7 @@ class Temporary(ShortTracebacks, ABC):
             temp_file=partial(self._temp_file, timeout=timeout),
             on_disk=self._on_disk,
             note_rename=partial(setattr, self, "_renamed_to", places.path_of(destination)),
-        )
-        self._unawaited.append("keep_as")  # another task must not end the ticket before the result is safe
-        try:
-            await steps.run()
-        finally:
-            self._unawaited.remove("keep_as")
+        ).run()
 
     async def _is_alone(self, timeout: float | None) -> bool:
         self._require_lease("keep_as")
@@ -356,6 +355,10 @@ class Temporary(ShortTracebacks, ABC):
             return
         self._require_lease("end_ticket")
         self._require_awaited()
+        if method := self._unsettled(_caller()):
+            raise RuntimeError(
+                f"the ticket stays open, because {method}() is under way or has failed; wait for it first"
+            )
         self._ends_ticket = False
         await self._run(self._end_ticket())
 
@@ -381,13 +384,9 @@ class Temporary(ShortTracebacks, ABC):
 
     def _require_thing(self, method: str) -> None:
         self._require_open(method)
-        if self._is_renamed():
-            remedy = f"write `with garbagetruck.use({str(self._renamed_to)!r})`"
+        if self._renamed_to is not None:  # what is written there now may be only a part
+            remedy = f"make a new one, or write `with garbagetruck.use({str(self._renamed_to)!r})`"
             raise invalid(method, f"keep_as has renamed {self}; {remedy}")
-
-    def _is_renamed(self) -> bool:
-        """A program may write the temporary name anew, as for the next checkpoint."""
-        return self._renamed_to is not None and places.is_missing(self._entered_place())
 
     def _require_lease(self, method: str) -> None:
         self._require_open(method)
@@ -402,16 +401,27 @@ class Temporary(ShortTracebacks, ABC):
         """Under `async with` the methods are awaited, except on a thread without a loop."""
         return self._is_async and _has_loop()
 
-    def _call(self, method: str, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
-        if not self._is_awaited():
-            return _finish(steps())
-        self._unawaited.append(method)
+    def _unsettled(self, caller: object) -> str:
+        """A method that the ticket has to outlast: it is under way, or has failed where this caller may not see it."""
+        unseen = (method for method, seen_by in self._failed.copy().items() if seen_by is not caller)
+        return next((each for each in (*self._running, *unseen) if each != "end_ticket"), "")
 
+    def _call(self, method: str, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
         async def call() -> T:
             self._unawaited.remove(method)
-            return await steps()
+            self._running.append(method)
+            try:
+                result = await steps()
+            except BaseException:
+                self._failed[method] = _caller()
+                raise
+            finally:
+                self._running.remove(method)
+            self._failed.pop(method, None)
+            return result
 
-        return call()
+        self._unawaited.append(method)
+        return call() if self._is_awaited() else _finish(call())
 
     async def _run(self, work: Awaitable[T]) -> T:
         """Do something on the client's thread."""
@@ -476,6 +486,7 @@ class Temporary(ShortTracebacks, ABC):
     async def _exit(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
         connection = self._leasing.caller.connection
+        self._ends_ticket = (self._ends_ticket or "end_ticket" in self._unawaited) and not self._unsettled(_caller())
         may_look = was_open and not self._is_part and may_wait()  # a disk that hangs must not stop the heartbeats
         if may_look and self._block is not None and places.is_name_gone(self._entered_place()):
             self._block.note_moved_away()
@@ -494,8 +505,9 @@ class Temporary(ShortTracebacks, ABC):
                 await self._keep(None)
             if error is None:
                 self._require_awaited()
-                ends_ticket = self._ends_ticket or "end_ticket" in self._unawaited
-                if ends_ticket and not (self.lease and self.lease.lost.is_set()):
+                if "keep_as" in self._running:
+                    raise RuntimeError(f"keep_as() has not finished, so nothing protects {self}; await it in the block")
+                if self._ends_ticket and not (self.lease and self.lease.lost.is_set()):
                     await self._end_ticket()
             if self._owes_take_back:  # the program may end before the next heartbeat
                 with suppress(GarbageTruckError):
@@ -642,6 +654,10 @@ def _check_mode(mode: object) -> None:
         raise invalid("mode", f"is {mode!r}; give permissions such as 0o640, and open the file yourself")
     if mode > results.PERMISSIONS and mode & 0o600 != 0o600 and re.fullmatch(r"[0-7]+", str(mode)):  # noqa: PLR2004
         raise invalid("mode", f"is {mode}, which means {mode:#o}; write 0o{mode}")
+
+
+def _caller() -> object:
+    return asyncio.current_task() if _has_loop() else threading.current_thread()
 
 
 def _has_loop() -> bool:

@@ -49,8 +49,7 @@ class KeepAs:
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
             raise _shared_folder(source)
-        if not is_alone:
-            results.refuse_if_being_written(source)
+        results.refuse_if_being_written(source)
         if problem := places.sight_problem(await self.record_keep(), self.destination):
             raise invalid("path", problem)
         if is_alone:

@@ -49,12 +49,12 @@ def _taken(destination: Path) -> FileExistsError:
 
 
 def refuse_if_being_written(file: Path) -> None:
-    """A copy would lack what is still in the program's buffers. Only Linux tells."""
+    """The result would lack what is still in the program's buffers. Only Linux tells."""
     real = file.resolve()
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):  # the mode of such a link says how its file was opened
             if link.lstat().st_mode & stat.S_IWUSR and link.readlink() == real:
-                raise invalid("keep_as", f"{file} has to be copied, but is still open for writing; close it first")
+                raise invalid("keep_as", f"{file} is still open for writing; close it first")
 
 
 def copy(source: Path, into: BinaryIO) -> None:

@@ -315,7 +315,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
         if not machine.backup_lacked(request.earlier_token, request.earlier_lease_id):
             return temporary_pb2.KeepResponse()
     for tries_left in reversed(range(KEEP_TRIES_MAX)):
-        thing = await (_find_destination if request.is_destination else _find)(call, request)
+        thing = await _find_to_keep(call, request)
         if thing.cleanup is None:
             await _require_no_root(call, request, thing.place)
             return temporary_pb2.KeepResponse(place=thing.place)
@@ -345,15 +345,19 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
     raise AssertionError("the last attempt always raises or returns")
 
 
-async def _find_destination(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
-    """The machine refuses it if it has an owner. The caller may give it a name that was drawn for another thing."""
-    await _begin(call, request)
-    if request.ticket:
+async def _find_to_keep(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
+    """An owner that this leaves out refuses the keep in the machine, where it gets a hold if that is a repetition."""
+    if request.ticket and request.is_destination:
         raise errors.invalid("is_destination", "goes with place only, not with ticket")
+    if request.ticket or not (request.is_destination or request.earlier_token):
+        return await _find(call, request)
+    await _begin(call, request)
     place = request.place
-    _refuse_drawn_name(call, place, place.mount if place.root else f"{place.path.rpartition('/')[0]} {place.mount}")
-    thing = _match(call, place)
-    return _Thing(thing.place, thing.cleanup)
+    if request.is_destination:  # its own name may be one that was drawn for another thing
+        _refuse_drawn_name(call, place, place.mount if place.root else f"{place.path.rpartition('/')[0]} {place.mount}")
+    owner = (thing := _match(call, place)).ownership.owner
+    is_leasable = owner and owner.namespace == call.namespace and call.rights.grant.covers(*owner.key)
+    return thing if is_leasable and not request.is_destination else _Thing(thing.place, thing.cleanup)
 
 
 async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place) -> None:

@@ -28,7 +28,7 @@ ABSENT_MS_MAX = 7 * DAY_MS
 SESSIONS_PER_TICKET_MAX = 16
 """At a time. A receiver that fails keeps its session, and the ticket may go to another."""
 COPIES_PER_TICKET_MAX = 4
-"""Until they are cleaned."""
+"""At a time."""
 NO_ROOM = Refused(
     Reason.OVERLOADED, "the cluster has room only for holders that come back; try again later", retry_after_ms=1_000
 )
@@ -76,7 +76,7 @@ def awaits_session(state: State, namespace: str, holder: str) -> bool:
     return state.features.comebacks and state.returning.counts[namespace, holder] < absent
 
 
-def _is_in_quarantine(state: State) -> bool:
+def is_in_quarantine(state: State) -> bool:
     quarantine = state.quarantine
     has_ended = quarantine is None or (quarantine.until_ms is not None and quarantine.until_ms <= state.clock_ms)
     return state.features.comebacks and not has_ended
@@ -85,13 +85,13 @@ def _is_in_quarantine(state: State) -> bool:
 def follows_restore(state: State, operation: AcquireLease) -> bool:
     """Whether it names a lease from before the latest restore, since which nothing has been cleaned."""
     generation = operation.lost_generation
-    return bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation and _is_in_quarantine(state)
+    return bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation and is_in_quarantine(state)
 
 
 def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
     if isinstance(operation, OpenSession):
         is_awaited = operation.resumes and awaits_session(state, operation.namespace, operation.holder)
-        return is_awaited or (operation.resumes and _is_in_quarantine(state))
+        return is_awaited or (operation.resumes and is_in_quarantine(state))
     if not operation.generation and not operation.lost_generation:
         return False
     key, session = (operation.namespace, operation.resource), state.sessions.get(operation.session_id)
@@ -154,5 +154,9 @@ def _admission(state: State, ticket: Lease) -> Admission:
         ticket.id,
         known.lease_id if known.lease_id in state.leases else "",
         tuple(each for each in known.session_ids if each in state.sessions),
-        tuple(each for each in known.copies if (ticket.namespace, each) in state.resources),
+        tuple(each for each in known.copies if _is_leased(state, (ticket.namespace, each))),
     )
+
+
+def _is_leased(state: State, key: ResourceKey) -> bool:
+    return key in state.resources and bool(state.resources[key].leases)

@@ -223,7 +223,7 @@ class KeepTarget(Entry, frozen=True):
     is_destination: bool = False
     """The caller is about to put a file or folder there, so no resource may own anything within it either."""
     is_repeat: bool = False
-    """A restore has lost this keep. An owner that refuses it gets a hold."""
+    """A restore has lost this keep. The owners in its way get a hold."""
 
 
 class ReleaseHolder(Entry, frozen=True):

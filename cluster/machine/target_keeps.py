@@ -3,11 +3,12 @@
 Invariants:
 - An owner is kept whole, as by a release with `keep_resource`, and only if the receiving node has seen that owner.
 - No keep appears within a target that its owner would clean: see `keeps`.
-- A keep that a restore has lost never ends in a deletion. If it is refused, the owner gets a hold (I12).
+- A keep that a restore has lost never ends in a deletion. Any other owner at or above its target gets a hold, as
+  do the restored ones within it (I12).
 - Each keep draws a token, by which its caller can later ask whether a restore has lost it.
 """
 
-from garbagetruck.cluster.machine import endings, keeps, lockouts, resources, stores
+from garbagetruck.cluster.machine import comebacks, endings, keeps, lockouts, resources, stores
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, LeaseEnds, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, TargetKept
@@ -23,11 +24,13 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
         return resources.being_cleaned(state, owner)
     if owner is not None and owner.generation == operation.generation and not found.is_part:
         return TargetKept(_keep_owner(state, operation, owner))
+    if operation.is_repeat and comebacks.is_in_quarantine(state):
+        for each in resources.overlapping(state, target):
+            if not found.contains_owned or each.generation >> TOKEN_COUNTER_BITS < state.incarnation:
+                lockouts.hold_for_displaced(state, each)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
     is_contested = found.contains_owned and operation.is_destination
     if found.is_going or is_contested or (owner is not None and not is_safe):
-        if owner is not None and operation.is_repeat:
-            lockouts.hold_for_displaced(state, owner)
         refusal = resources.may_own(state, target)
         assert refusal is not None, "an owner or an embargo is at, above or within the target"
         return refusal

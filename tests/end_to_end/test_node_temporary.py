@@ -673,8 +673,10 @@ async def test_keep_as_loses_no_content(run, cluster, folder):
     body = """
         const at = (name) => `${given.folder}/${name}`;
         const made = await tempFile({ graceMs: 3600000 }, async (file) => {
-            for (const epoch of "012") await (fs.writeFileSync(file.path, epoch), file.keepAs(at("checkpoint")));
+            fs.writeFileSync(file.path, "head");
+            await file.keepAs(at("log"));
             fs.writeFileSync(file.path, "retained");
+            say(await failure(file.keepAs(at("log"))));
             return file.path;
         });
         await use(made, async (file) => {
@@ -685,9 +687,9 @@ async def test_keep_as_loses_no_content(run, cluster, folder):
         });
         say(read(made));
     """
-    refused, left = await run(body, folder=folder)
-    assert ("close it first" in refused, left) == (True, "retained")
-    assert {each.name: each.read_text() for each in folder.iterdir()} == {"checkpoint": "2", "export": "retained"}
+    renamed, refused, left = await run(body, folder=folder)
+    assert ("make a new one" in renamed, "close it first" in refused, left) == (True, True, "retained")
+    assert {each.name: each.read_text() for each in folder.iterdir()} == {"log": "head", "export": "retained"}
 
 
 async def test_i15_rest_of_a_lost_folder_is_not_used(started, cluster):

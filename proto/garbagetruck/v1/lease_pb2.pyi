@@ -295,7 +295,7 @@ class AcquireRequest(_message.Message):
     ticket: _builtins.str
     """A ticket for this resource (TemporaryService). It stands in for the grant's `resources`, for the ticket's
     generation only: NOT_FOUND (GONE) if it is for another, or is not known. While it is open, it admits one lease at a
-    time past alarms, quotas and rates, and in that lease's session up to four new resources, for copies.
+    time past alarms, quotas and rates, and in that lease's session four new resources at a time, for copies.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:

@@ -571,8 +571,12 @@ async def test_ticket_stays_unless_the_result_is_kept(node, admin):
             got.keep_as(node.files / "never").close()
             await got.end_ticket()
     async with use(ticket) as got:
-        failures = await asyncio.gather(got.keep_as(file.path), got.end_ticket(), return_exceptions=True)
-        assert [type(each) for each in failures] == [garbagetruck.TargetInUse, RuntimeError]
+        for failing in (got.keep_as, lambda _: got.keep_as(node.files), lambda _: got.hand_over("31d")):
+            failures = await asyncio.gather(failing(file.path), got.end_ticket(), return_exceptions=True)
+            assert [isinstance(failures[0], Exception), type(failures[1])] == [True, RuntimeError]
+    async with take_over(ticket) as got:
+        await asyncio.wait([unseen := asyncio.create_task(got.keep_as(file.path))])
+    assert unseen.exception()
     assert holders(admin, str(file)) == [TICKETS]
     async with use(ticket) as got:
         got.end_ticket().close()

@@ -110,17 +110,21 @@ def test_i12_queue_that_fills_a_quota_drains(node, admin, folder):
     assert contents(folder) == [folder / "7.jpg"]
 
 
-def test_name_that_is_written_anew_is_kept_anew(folder):
+def test_rest_that_is_written_after_a_rename_is_refused(folder):
     with temp_file() as file:
-        for epoch in "012":
-            file.path.write_text(epoch)
-            file.keep_as(folder / "checkpoint")
-            assert (folder / "checkpoint").read_text() == epoch
+        file.path.write_text("head")
+        file.keep_as(folder / "log")
+        file.path.write_text("tail")
+        with pytest.raises(InvalidArgument, match="make a new one"):
+            file.keep_as(folder / "log")
+    assert (folder / "log").read_text() == "head"
 
 
-def test_file_that_is_still_written_is_not_copied(folder):
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_file_that_is_still_written_is_refused(folder, is_copied):
     with temp_file() as file, file.path.open("w") as writing, file.path.open():
-        file.hand_over("1s")
+        if is_copied:
+            file.hand_over("1s")
         writing.write("buffered")
         with pytest.raises(InvalidArgument, match="close it first"):
             file.keep_as(folder / "result")

@@ -182,6 +182,17 @@ async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
     assert (is_kept(api, upload), is_kept(api, erased)) == (True, False)
 
 
+async def test_i12_restored_owner_that_the_keeper_may_not_lease_is_held(api):
+    api.bucket.objects.add("ours/named")
+    await api.admin.acquire("foreign", ttl=600, cleanup=garbagetruck.Cleanup("media", key="ours/named"))
+    backup = backup_of(api)
+    await api.admin.resources.forget("foreign", force=True, reason="as if it had been cleaned")
+    async with api.tenant.temp_file("s3://media/ours/", ttl=0.5), api.tenant.use("s3://media/ours/named") as thing:
+        await thing.keep()
+        restore(api, backup)
+        await eventually(lambda: api.gateway.machine.resource("default", "foreign").holds)
+
+
 async def test_i14_later_client_repeats_a_keep_behind_newer_ones(api):
     """The shared client hands its keeps to its successor, as after a fork."""
     api.bucket.objects = {f"ours/{number}" for number in range(20)}

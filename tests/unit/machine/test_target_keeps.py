@@ -74,11 +74,14 @@ def test_i14_keep_within_a_kept_owner_is_remembered(log):
     assert log.one(acquiring(log, "r", file("d"), unkeep=True)).contains_kept
 
 
-def test_i12_folder_that_refuses_a_lost_keep_is_held(log):
-    abandon(log, "r", file("d"))
-    for is_repeat in (False, True):
-        refused(keeping(log, "d/a", is_repeat=is_repeat), Reason.TARGET_OVERLAPS)
-        assert len(log.resource().holds) == is_repeat
+@pytest.mark.parametrize("owned", ["d", "d/a", "d/a/x"])
+def test_i12_owner_in_the_way_of_a_lost_keep_is_held(log, owned):
+    abandon(log, "r", file(owned))
+    keeping(log, "d/a", is_repeat=True, is_destination=True)
+    assert not log.resource().holds
+    begin_incarnation(state_of(log.machine), Succession(2, (MEMBER,), "a test"))
+    keeping(log, "d/a", is_repeat=True)
+    assert log.resource().holds
 
 
 def test_second_keep_leaves_the_first_name(log):
