@@ -207,7 +207,7 @@ def remember(state: State, resource: Resource) -> None:
         return
     name = _of_name(state, *resource.key)
     if resource.cleanup is None:
-        state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, state.clock_ms // 1_000), ())
+        state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, _now_s(state)), ())
     for each in resource.cleanups_left:
         _add(state, resource.namespace, name, each.target)
     _evict(state, 1)
@@ -223,8 +223,13 @@ def remember_target(state: State, namespace: str, name: str, target: str) -> Non
 
 def _add(state: State, namespace: str, name: bytes, target: str) -> None:
     folders = _folders(state.cluster_id, target.rpartition("/")[0])
-    keep = Keep(name, _of_target(state, target).itself, folders[0] if folders else NOTHING, state.clock_ms // 1_000)
+    keep = Keep(name, _of_target(state, target).itself, folders[0] if folders else NOTHING, _now_s(state))
     state.keeps.add(namespace, keep, folders)
+
+
+def _now_s(state: State) -> int:
+    """A keep has 32 bits for its time, and `apply` has to take any stamp."""
+    return min(state.clock_ms // 1_000, 2**32 - 1)
 
 
 def add_targets(state: State, resource: Resource) -> None:

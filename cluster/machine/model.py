@@ -257,10 +257,6 @@ class Lease(Record, frozen=True):
     """It is set together with `renewal`, from feature level 10 on. Read both through `kinds`."""
     renewal: Renewal = Renewal.UNRECORDED
 
-    @override
-    def written(self) -> Sequence[object]:
-        return astuple(self) if self.kind else astuple(self)[: self.FIELDS_ALWAYS]
-
 
 class EndedLease(Record, frozen=True):
     """The record of an ended lease, from which a late renewal learns when and why it ended."""

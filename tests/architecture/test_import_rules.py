@@ -82,7 +82,7 @@ def test_machine_imports_only_pure_project_code() -> None:
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
     pure = {
         f"garbagetruck.base.{each}"
-        for each in ("batching", "durations", "plurals", "roots", "targets", "units", "wording")
+        for each in ("batching", "durations", "kinds", "plurals", "roots", "targets", "units", "waits", "wording")
     }
     outside = {
         (importer, imported)
