@@ -166,17 +166,23 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
         raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 
-async def require_bucket_known(call: Call, place: temporary_pb2.Place) -> None:
-    """For a key that matches no handler here. Another node may have a handler for its bucket, which this one lacks."""
+async def require_bucket_known(call: Call, place: temporary_pb2.Place) -> str:
+    """For a key that matches no handler here: raise if a handler that this node lacks may clean it.
+
+    An operator may have removed that handler for good. If no node has it, a plain key gets a doubt, which is returned.
+    """
+    doubt = ""
     if any(root.location == place.root for _, root in _roots(call)):
-        return
+        return doubt
     for handler, row in [*call.node.machine.stores().items()]:
         buckets = {BUCKET_SCHEME + each.name for each in row.stores if each.prefix.startswith(BUCKET_TARGETS)}
         is_lacking = handler != ANY_HANDLER and not call.node.cleanups.knows(handler)
         if is_lacking and (place.root in buckets or not row.stores):
-            sights = await _ask_voters(call)
-            if any(each is None or handler in each for each in sights):
+            is_drawn = DRAWN_NAME.search(place.path)
+            if is_drawn or any(each is None or handler in each for each in await _ask_voters(call)):
                 raise lacking(handler)
+            doubt = f"no node has the handler {handler!r} any more, which may have cleaned in {place.root}"
+    return doubt
 
 
 async def _ask_voters(call: Call) -> list[Sights | None]:

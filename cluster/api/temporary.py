@@ -137,7 +137,7 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         elif not thing.ownership.is_kept:
             doubt = _without_bucket(call, thing.place)
     elif thing.cleanup is None and places.is_in_bucket(thing.place):
-        await places.require_bucket_known(call, thing.place)
+        doubt = await places.require_bucket_known(call, thing.place)
     found = thing.ownership
     if (owner := found.owner) is None:
         doubt = "" if found.is_kept or request.ticket else doubt or _doubt(call, thing)
