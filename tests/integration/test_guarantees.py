@@ -38,6 +38,7 @@ TRIED_BY = {
     "GarbageTruck deletes only what": (
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
+    "It does not ask whether": "i1_destination_that_a_lease_would_clean_is_refused",
     "A leased thing": "i1_i7_frozen_leader_spares_renewed_leases i1_i2_i4_drain_under_load_loses_nothing",
     "The lease's TTL runs": "i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again",
     "The grace follows": "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",

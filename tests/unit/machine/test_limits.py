@@ -96,8 +96,11 @@ def test_holders_are_filtered_before_paging(log):
     for holder in "dcbbba":
         log.lease(holder=holder)
         log.advance(1_000)
-    assert log.machine.holders_of("default", "", 1, log.at_ms, matches="a".__ne__) == ((("b", 3, 2_000, 6_000),), "b")
-    assert log.machine.holders_of("default", "c", 1, log.at_ms) == ((("d", 1, 6_000, 4_000),), "")
+    assert log.machine.holders_of("default", "", 1, log.at_ms, matches="a".__ne__) == (
+        (("b", 3, 2_000, 6_000, False),),
+        "b",
+    )
+    assert log.machine.holders_of("default", "c", 1, log.at_ms) == ((("d", 1, 6_000, 4_000, False),), "")
     assert log.machine.holders_of("default", "", 1, log.at_ms, "nobody") == ((), "")
 
 
