@@ -148,7 +148,7 @@ class Recorder(ApplyListener):
             if seen is None or self._can_continue(seen):
                 if not (stopping or self._has_turn() or self._has_stalled_for(0.0)):
                     return False
-                await self._append(incarnation, seen, None if seen is None else self._gap_of_other_log(seen))
+                await self._append(incarnation, seen, self._gap_of_other_log(seen) if seen else self._first_gap())
             elif self._may_give_up(seen):
                 await self._append(incarnation, seen, self._gap_before_backlog(seen))
             else:
@@ -230,6 +230,11 @@ class Recorder(ApplyListener):
         to_ms = self._time_of(self._backlog.first.clock_ms + 1)
         is_restored = seen.incarnation != self.machine.incarnation
         return Gap(seen.at_ms, to_ms, RESTORED if is_restored else self._backlog.why_missing)
+
+    def _first_gap(self) -> Gap | None:
+        """A history that a restored cluster begins has the time of the backup's end, and lacks what came after that."""
+        from_ms, to_ms = (self._time_of(self._backlog.first.clock_ms + each) for each in (0, 1))
+        return Gap(from_ms, to_ms, RESTORED) if self.machine.incarnation > 1 and to_ms > from_ms + 1 else None
 
     def _gap_of_other_log(self, seen: Position) -> Gap | None:
         """Disks from a backup use the same indexes again. The entry at the position then has another time."""

@@ -313,6 +313,21 @@ async def test_a_restore_is_a_gap_until_the_new_incarnation_runs(cluster):
     assert cluster.extent == extent, "the old incarnation is fenced"
 
 
+async def test_history_that_begins_after_a_restore_has_its_gap(cluster):
+    stopped_ms, state = cluster.log.wall_ms, State()
+    machine = Machine(state)
+    for payload in cluster.log.payloads:
+        machine.apply(payload)
+    for each in state, cluster.state:
+        begin_incarnation(each, Succession(2, (founder(1),), "a file", "6a1d"))
+    await cluster.storage.incarnations.reserve(Incarnation(2, "6a1d"), by="a restore")
+    restored = Node(cluster, leads=True, state=state)
+    cluster.log.wall_ms += DAY_MS
+    cluster.log.enter_epoch()
+    await cluster.run(1, restored)
+    assert [(each.from_ms, each.to_ms) for each in cluster.extent.gaps] == [(stopped_ms, stopped_ms + DAY_MS + 1)]
+
+
 async def test_disk_rollback_leaves_gap(cluster):
     await cluster.run(10, await recording(cluster))
     stopped_ms = cluster.log.wall_ms
