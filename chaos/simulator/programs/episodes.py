@@ -156,6 +156,7 @@ class Episodes:
 
     async def no_handler(self) -> bool:
         """A node starts with a configuration that lacks the handler. It bites even if nobody can write."""
+        self._stores.has_lacked_handler = True
         has_blocks = bool(self._application.oracle.blocks)
         return await self._misconfigure(self._restart_host(), "") or has_blocks
 

@@ -59,6 +59,7 @@ class Stores:
         """The places that single nodes have instead. With an empty one, the node lacks the handler."""
         self.mounted: dict[str, str] = {}
         """The store that single nodes find at the right place."""
+        self.has_lacked_handler = False
         self.names = [STORE]
         """The names by which programs call the handler of their files."""
 

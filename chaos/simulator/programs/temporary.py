@@ -120,10 +120,13 @@ def _running(program: Program, held: AsyncTemporary, asked_ns: int, ticket: Tick
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
     is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     session_id = lease.session_id if lease else ""
+    # If no node has the handler, `use` of a plain key without an owner only warns that it protects nothing.
+    had_no_handler = len(program.endpoints) == 1 and program.application.stores.has_lacked_handler
+    is_warned = had_no_handler and not lease and not thing.startswith(TEMPORARY)
 
     def is_excused() -> bool:
         has_no_right = ticket is not None and ticket.is_lost and program.name in CONFINED and oracle.EXCUSES_RESTORES
-        return has_no_right or is_lost() or oracle.may_lose_keep(thing)
+        return has_no_right or is_warned or is_lost() or oracle.may_lose_keep(thing)
 
     block = Block(program.name, things, is_excused, session_id)
     oracle.granted(block, lease.generation if lease else 0)
