@@ -157,7 +157,9 @@ def test_permanent_objects_are_used_without_a_lease(site, sender, receiver):
     for key in (*keys, album.key):
         with receiver.use(f"s3://media/{key}") as used:
             assert (used.key, used.lease) == (key, None)
-    with pytest.raises(Gone), receiver.use(f"{UPLOADS}never-written.jpg"):
+    with receiver.use(missing := f"{UPLOADS}never-written.jpg"):  # its grant may not ask the bucket
+        pass
+    with pytest.raises(Gone), sender.use(missing):
         pass
 
     assert (site.settle(), site.objects().keys()) == ([], keys)
