@@ -233,6 +233,22 @@ class Notice:
     ends_ms: int
     """When it ends by itself; 0: at no known time."""
     ends_wall_ms: int
+    severity: str = ""
+    """One of "critical" (somebody must act tonight), "warning" and "info". Empty from a node before version 0.5."""
+
+
+@dataclass(frozen=True, slots=True)
+class OverdueCleanup:
+    """How long the oldest thing of one namespace has been due and not deleted, for one reason."""
+
+    namespace: str
+    """Empty: the row stands for all namespaces that are not listed."""
+    reason: str
+    """A value of `PendingCleanup.blocked_by`; "due" if it only waits for its turn."""
+    age_ms: int
+    """The time since it first fell due. A retry does not reset it."""
+    severity: str
+    """It is "warning" once that is too long, and else "info"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,6 +302,8 @@ class CleanupStatus:
     trashed: int = 0
     """A running total of the cleanups that moved their target into a trash. `deleted` includes them."""
     removed: tuple[Removed, ...] = ()
+    overdue: tuple[OverdueCleanup, ...] = ()
+    """What is due and not deleted, whatever holds it back. Warnings come first, and then the oldest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,6 +367,8 @@ class ClusterStatus:
     warning_advice: Mapping[str, str] = field(default_factory=dict)
     quorum: Quorum | None = None
     """None from a node before version 0.4."""
+    critical_warnings: tuple[str, ...] = ()
+    """Those of `warnings` on which somebody must act tonight."""
 
 
 class MemberRole(StrEnum):

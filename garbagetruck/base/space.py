@@ -26,6 +26,9 @@ class Space:
     purges_failed: int = 0
     purge_problem: str = ""
     """The first failure of the latest purge; empty if there was none."""
+    free_inodes: int = 0
+    total_inodes: int = 0
+    """0: the file system has no such limit, or does not report one."""
 
 
 def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:

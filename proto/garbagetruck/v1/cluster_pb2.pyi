@@ -192,6 +192,8 @@ class Space(_message.Message):
     PURGED_EARLY_FIELD_NUMBER: _builtins.int
     PURGES_FAILED_FIELD_NUMBER: _builtins.int
     PURGE_PROBLEM_FIELD_NUMBER: _builtins.int
+    FREE_INODES_FIELD_NUMBER: _builtins.int
+    TOTAL_INODES_FIELD_NUMBER: _builtins.int
     handler: _builtins.str
     """The handler's name."""
     store: _builtins.str
@@ -214,6 +216,10 @@ class Space(_message.Message):
     """How many of its purges have failed since then."""
     purge_problem: _builtins.str
     """The first failure of the latest purge, for people. Empty: there was none."""
+    free_inodes: _builtins.int
+    """How many more files its file system can take."""
+    total_inodes: _builtins.int
+    """How many it can take in all. 0: it has no such limit, or does not report one."""
     def __init__(
         self,
         *,
@@ -228,10 +234,12 @@ class Space(_message.Message):
         purged_early: _builtins.int = ...,
         purges_failed: _builtins.int = ...,
         purge_problem: _builtins.str = ...,
+        free_inodes: _builtins.int = ...,
+        total_inodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "trash_bytes", b"trash_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "free_inodes", b"free_inodes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "total_inodes", b"total_inodes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__trash_bytes: _TypeAlias = _typing.Literal["trash_bytes"]  # noqa: Y015
     _WhichOneofArgType__trash_bytes: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes"]  # noqa: Y015
@@ -415,6 +423,7 @@ class CleanupNotice(_message.Message):
     HANDLER_FIELD_NUMBER: _builtins.int
     ENDS_MS_FIELD_NUMBER: _builtins.int
     ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
     "no_worker", "not_yet", "contains_kept" or "finds_nothing". Later versions may add words.
@@ -433,6 +442,10 @@ class CleanupNotice(_message.Message):
     """When it ends by itself, in cluster time. 0: at no known time."""
     ends_wall_ms: _builtins.int
     """`ends_ms` by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
+    severity: _builtins.str
+    """"critical": somebody must act tonight. "warning": somebody should look. "info": it is intended, or ends soon. The
+    alerts rank alike. Empty before version 0.5.
+    """
     def __init__(
         self,
         *,
@@ -444,14 +457,49 @@ class CleanupNotice(_message.Message):
         handler: _builtins.str = ...,
         ends_ms: _builtins.int = ...,
         ends_wall_ms: _builtins.int = ...,
+        severity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "ends_ms", b"ends_ms", "ends_wall_ms", b"ends_wall_ms", "go_on", b"go_on", "handler", b"handler", "kind", b"kind", "look", b"look", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "ends_ms", b"ends_ms", "ends_wall_ms", b"ends_wall_ms", "go_on", b"go_on", "handler", b"handler", "kind", b"kind", "look", b"look", "namespace", b"namespace", "severity", b"severity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CleanupNotice: _TypeAlias = CleanupNotice  # noqa: Y015
+
+@_typing.final
+class OverdueCleanup(_message.Message):
+    """How long the oldest thing of one namespace has been due and not deleted, for one reason."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace. Empty: the row stands for all namespaces that are not listed."""
+    reason: _builtins.str
+    """What holds it back: a word of `PendingCleanup.blocked_by`; "due" if it only waits for its turn."""
+    age_ms: _builtins.int
+    """The time since it first fell due, in milliseconds of cluster time. A retry does not reset it."""
+    severity: _builtins.str
+    """As in CleanupNotice: "warning" once that is too long, and else "info". A deliberate hold is always "info"."""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        age_ms: _builtins.int = ...,
+        severity: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "namespace", b"namespace", "reason", b"reason", "severity", b"severity"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OverdueCleanup: _TypeAlias = OverdueCleanup  # noqa: Y015
 
 @_typing.final
 class CleanupStatus(_message.Message):
@@ -484,6 +532,7 @@ class CleanupStatus(_message.Message):
     CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
     TRASHED_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    OVERDUE_FIELD_NUMBER: _builtins.int
     due: _builtins.int
     """How many resources are DUE."""
     claimed: _builtins.int
@@ -494,7 +543,7 @@ class CleanupStatus(_message.Message):
     """The whole cluster is paused."""
     oldest_overdue_ms: _builtins.int
     """How long the most overdue cleanup has been due, in milliseconds of cluster time. 0: none is due. Cleanups that are
-    paused, braked or held do not count.
+    paused, braked or held do not count; `overdue` has them all.
     """
     pause_reason: _builtins.str
     """Why the whole cluster is paused. Empty when it is not."""
@@ -544,7 +593,7 @@ class CleanupStatus(_message.Message):
 
     @_builtins.property
     def held_back(self) -> _containers.RepeatedCompositeFieldContainer[Global___CleanupNotice]:
-        """The obstacles to cleanups, apart from holds on single resources; the first 250."""
+        """The obstacles to cleanups, apart from holds on single resources; the 250 most severe."""
 
     @_builtins.property
     def finds_nothing(self) -> _containers.RepeatedCompositeFieldContainer[Global___CleanupNotice]:
@@ -554,6 +603,12 @@ class CleanupStatus(_message.Message):
     def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Removed]:
         """The bytes that were removed, by namespace and handler, in the namespaces that the caller's grant covers. The largest
         250 come first. If there are more, a last row without names has their sum.
+        """
+
+    @_builtins.property
+    def overdue(self) -> _containers.RepeatedCompositeFieldContainer[Global___OverdueCleanup]:
+        """What is due and not deleted, whatever holds it back, in the namespaces that the caller's grant covers. Warnings come
+        first, and then the oldest. Beyond 250 rows, there is one without a namespace for each reason.
         """
 
     def __init__(
@@ -584,10 +639,11 @@ class CleanupStatus(_message.Message):
         contains_kept: _builtins.int = ...,
         trashed: _builtins.int = ...,
         removed: _abc.Iterable[Global___Removed] | None = ...,
+        overdue: _abc.Iterable[Global___OverdueCleanup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fleet_brake", b"fleet_brake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "removed", b"removed", "trashed", b"trashed", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "already_gone", b"already_gone", "braked", b"braked", "breakers", b"breakers", "claimed", b"claimed", "contains_kept", b"contains_kept", "dead_letter", b"dead_letter", "deleted", b"deleted", "due", b"due", "finds_nothing", b"finds_nothing", "fleet_brake", b"fleet_brake", "goes_on", b"goes_on", "held_back", b"held_back", "kept", b"kept", "not_yet", b"not_yet", "not_yet_long", b"not_yet_long", "oldest_overdue_ms", b"oldest_overdue_ms", "overdue", b"overdue", "pause_reason", b"pause_reason", "paused", b"paused", "paused_namespaces", b"paused_namespaces", "record_since_ms", b"record_since_ms", "record_since_wall_ms", b"record_since_wall_ms", "removed", b"removed", "trashed", b"trashed", "unknown_handlers", b"unknown_handlers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -774,6 +830,7 @@ class ClusterStatus(_message.Message):
     KEEPS_FIELD_NUMBER: _builtins.int
     WARNING_ADVICE_FIELD_NUMBER: _builtins.int
     QUORUM_FIELD_NUMBER: _builtins.int
+    CRITICAL_WARNINGS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id."""
     healthy: _builtins.bool
@@ -824,6 +881,10 @@ class ClusterStatus(_message.Message):
     def quorum(self) -> Global___Quorum:
         """The voters, and how many of them may fail. Absent before version 0.4."""
 
+    @_builtins.property
+    def critical_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `warnings` on which somebody must act tonight. The others have the severity "warning"."""
+
     def __init__(
         self,
         *,
@@ -844,10 +905,11 @@ class ClusterStatus(_message.Message):
         keeps: Global___KeepStatus | None = ...,
         warning_advice: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         quorum: Global___Quorum | None = ...,
+        critical_warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps", "quorum", b"quorum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "critical_warnings", b"critical_warnings", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
