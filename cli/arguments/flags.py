@@ -10,16 +10,15 @@ import datetime as dt
 import functools
 import inspect
 import os
-import re
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.base.moments import MomentError, parse_moment_ms
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.exits import Exit
 
@@ -72,28 +71,11 @@ def duration(*names: str, help: str) -> Any:  # noqa: A002  # typer's own word, 
 
 
 def moment_ms(text: str, now: dt.datetime | None = None) -> int:
-    """Read a time as people type it, in this machine's time zone, as milliseconds since 1970.
-
-    A duration means so long ago, and a time of day alone means its latest occurrence.
-    """
-    now = now or dt.datetime.now()  # noqa: DTZ005  # each date has its own offset, which `timestamp` finds
-    typed = text.strip().lower()
-    with suppress(DurationError):
-        ago_ms = 0 if typed == "now" else parse_duration_ms(typed.removesuffix(" ago"))
-        return max(1, round(now.timestamp() * 1_000) - ago_ms)
-    today, day = now.date(), dt.timedelta(days=1)
-    typed = (
-        re.sub(r"(^| )(\d:)", r"\g<1>0\2", typed).replace("today", f"{today}").replace("yesterday", f"{today - day}")
-    )
-    no_date = re.match(r"\d\d:", typed) is not None
+    """Read a time flag, in this machine's time zone, as milliseconds since 1970."""
     try:
-        read = dt.datetime.fromisoformat((f"{today} {typed}" if no_date else typed).upper())
-        if no_date and read.timestamp() > now.timestamp():
-            read -= day
-        return max(1, round(read.astimezone(dt.UTC).timestamp() * 1_000))
-    except (ValueError, OverflowError) as error:
-        forms = "2h (ago), 02:00, 'yesterday 23:00', 2026-12-23 or 2026-12-23T02:00+01:00"
-        raise typer.BadParameter(f"{text!r} is not a time; write it as in {forms}") from error
+        return parse_moment_ms(text, now or dt.datetime.now())  # noqa: DTZ005  # each date has its own offset
+    except MomentError as error:
+        raise typer.BadParameter(str(error)) from error
 
 
 def moment(*names: str, help: str) -> Any:  # noqa: A002  # as above

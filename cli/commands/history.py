@@ -8,19 +8,20 @@ import datetime as dt
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base import history as words
+from garbagetruck.base.history import Sums
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.printing import format_bytes
 from garbagetruck.cli.arguments.flags import EVERYWHERE, PAGING, Invocation, chooser, command, moment, read_choices
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, local_time, note
-from garbagetruck.client import History, HistoryCause, HistoryOutcome, HistoryRow, Truck
+from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
 app = typer.Typer()
@@ -29,7 +30,6 @@ QUIET_S_MAX = 3.0
 """A search that has printed nothing for this long says that it goes on."""
 OUTCOMES = [each.value for each in HistoryOutcome if each is not HistoryOutcome.UNKNOWN]
 CAUSES = [each.value for each in HistoryCause]
-MAY_HAVE_REMOVED = (HistoryOutcome.DELETED, HistoryOutcome.UNREPORTED)
 COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: local_time(row["at"])),
@@ -40,36 +40,13 @@ COLUMNS = (
     Column("GENERATION", wide=True),
     Column("ACTOR", wide=True),
     Column("LABELS", wide=True),
-    Column("SIZE", lambda row: _size(row)),  # noqa: PLW0108  # likewise
-    Column("CAUSE", lambda row: f"{row['cause']} by {row['actor']}" if row["actor"] else row["cause"]),
+    Column(
+        "SIZE",
+        lambda row: words.size_words(row["outcome"], row["removed_bytes"], is_trashed=bool(row["trash_until_at"])),
+    ),
+    Column("CAUSE", lambda row: words.cause_words(row["cause"], row["actor"])),
     Column("REASON"),
 )
-
-
-@dataclass
-class Sums:
-    """The sizes of the listed rows."""
-
-    deleted_bytes: int = 0
-    trashed_bytes: int = 0
-    unknown_sizes: int = 0
-
-    def add(self, row: HistoryRow) -> None:
-        if row.removed_bytes is None:
-            self.unknown_sizes += row.outcome in MAY_HAVE_REMOVED
-        elif row.trash_until_wall_ms:
-            self.trashed_bytes += row.removed_bytes
-        else:
-            self.deleted_bytes += row.removed_bytes
-
-    def lines(self) -> Iterator[str]:
-        parts = {
-            f"{format_bytes(self.deleted_bytes)} freed": self.deleted_bytes,
-            f"{format_bytes(self.trashed_bytes)} moved to a trash, which only a purge frees": self.trashed_bytes,
-            f"{counted(self.unknown_sizes, 'cleanup')} of unknown size": self.unknown_sizes,
-        }
-        if any(parts.values()):
-            yield f"In these rows: {'; '.join(text for text, count in parts.items() if count)}."
 
 
 @command(
@@ -154,7 +131,7 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
             )
             printer.add(list(map(shapes.to_json, found.rows)))
             for row in found.rows:
-                sums.add(row)
+                sums.add(row.outcome, row.removed_bytes, is_trashed=bool(row.trash_until_wall_ms))
             if not (token := found.next_page_token) or printer.printed >= limit:
                 return found
 
@@ -173,25 +150,16 @@ def _outcome(row: Fields) -> str:
     return ("deleted; was " if is_over else "") + shapes.in_trash(row)
 
 
-def _size(row: Fields) -> str:
-    if row["removed_bytes"] is None:
-        return "unknown" if row["outcome"] in MAY_HAVE_REMOVED else ""
-    return format_bytes(row["removed_bytes"]) + (" to the trash" if row["trash_until_at"] else "")
-
-
 def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
-    """Times are rounded so that the history claims no more than it covers."""
     if not found.history_since_wall_ms:
         yield "The history has recorded nothing yet, so it does not tell what was deleted."
         yield f"If that lasts, storage.history_retention is 0, or {advised(invocation, 'status')} names the cause."
         return
-    since, until = _rounded_up(found.history_since_wall_ms + 1), _rounded_down(found.history_until_wall_ms - 1)
-    yield f"The history reaches from {since} to {until}. It says nothing of other times."
+    yield words.reach_words(found.history_since_wall_ms, found.history_until_wall_ms, _written)
     for gap in found.gaps:
-        since, until = _rounded_down(gap.since_wall_ms), _rounded_up(gap.until_wall_ms)
-        yield f"Warning: it may lack cleanups from {since} to {until}: {gap.reason}"
+        yield f"Warning: it {words.gap_words(gap.since_wall_ms, gap.until_wall_ms, gap.reason, _written)}"
     if found.limited_by_grant:
-        yield "Resources that your grant does not cover were left out."
+        yield words.LIMITED_BY_GRANT
 
 
 def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool) -> Iterator[str]:
@@ -202,17 +170,12 @@ def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has
     if not has_rows:
         pending = advised(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
         yield f"A cleanup that has deleted only a part has not ended; {pending} shows those."
-    if target and not target.startswith("/") and ":" not in target:
-        yield "If a folder above it was deleted, --target finds that only by the whole path."
+    yield from words.target_hints(target)
 
 
 def _datetime(wall_ms: int) -> dt.datetime:
     return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC)
 
 
-def _rounded_down(wall_ms: int) -> str:
+def _written(wall_ms: int) -> str:
     return local_time(_datetime(wall_ms).isoformat())
-
-
-def _rounded_up(wall_ms: int) -> str:
-    return _rounded_down(wall_ms + 999)

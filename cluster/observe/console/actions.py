@@ -18,9 +18,9 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.observe.console.pages import GLANCE_ROWS_MAX, ROWS_MAX, WAITING, is_sample
+from garbagetruck.cluster.observe.console.pages import WAITING, is_sample
 from garbagetruck.cluster.observe.console.rendering import moment, resource_link
-from garbagetruck.cluster.observe.console.visit import Visit, sizes
+from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Visit, sizes
 from garbagetruck.v1 import cleanup_pb2
 
 PREVIEW_ROWS_MAX = 1_000

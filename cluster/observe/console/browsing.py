@@ -9,14 +9,14 @@ from typing import Any
 from aiohttp import web
 
 from garbagetruck.cluster.api.errors import invalid
-from garbagetruck.cluster.observe.console.pages import ROWS_MAX, STATES, Context, cleanup_problems
-from garbagetruck.cluster.observe.console.rendering import resource_link
-from garbagetruck.cluster.observe.console.visit import ListPart, Visit, sizes
-from garbagetruck.v1 import resource_pb2
+from garbagetruck.cluster.observe.console.history import ended
+from garbagetruck.cluster.observe.console.pages import STATES, cleanup_problems
+from garbagetruck.cluster.observe.console.rendering import link, resource_link
+from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Context, ListPart, Visit, sizes
 
 SEARCH_S_MAX = 5.0
 GLANCE_S_MAX = 0.25
-"""For a list without a search, for deletions, and for further matches beside an exact one."""
+"""For a list without a search, and for further matches beside an exact one."""
 NAMESPACES_ASKED_MAX = 50
 """In so many namespaces a search asks for the exact name, which also finds kept and cleaned resources."""
 
@@ -26,30 +26,30 @@ async def resources(visit: Visit) -> Context:
     text, state, namespaces = visit.get("q"), visit.get("state"), await visit.namespaces()
     if state and state not in STATES:
         raise invalid("state", f"must be one of {', '.join(STATES)}")
-    is_first = bool(text) and not (state or visit.get("after") or visit.get("later"))
+    if visit.get("later"):  # earlier versions linked to further deletions in this way
+        raise web.HTTPSeeOther(link("/history", ns=visit.get("ns"), target=text))
+    is_first = bool(text) and not (state or visit.get("after"))
     exact, kept = await _named(visit, namespaces, text) if is_first else ([], [])
     counts = {each: _counts(namespaces, each) for each in ("", *STATES)}
-    found = None
-    if not visit.get("later"):
-        found = await visit.gather(
-            "ResourceService.ListResources",
-            counts[state],
-            ROWS_MAX,
-            visit.get("after"),
-            for_s=SEARCH_S_MAX if text and not (exact or kept) else GLANCE_S_MAX,
-            states=[STATES[state][0]] if state else [],
-            search=text.strip() or text,
-            with_leases=True,
-        )
-        rows = {(name, each.name): (name, each) for name, each in (*exact, *found.rows)}
-        found.rows[:] = rows.values()
-    shown: Context = await _deletions(visit) if is_first or visit.get("later") else {"deleted": None}
-    if found and len(exact + kept) == 1 and not found.more and len(namespaces.rows) <= NAMESPACES_ASKED_MAX:
+    found = await visit.gather(
+        "ResourceService.ListResources",
+        counts[state],
+        ROWS_MAX,
+        visit.get("after"),
+        for_s=SEARCH_S_MAX if text and not (exact or kept) else GLANCE_S_MAX,
+        states=[STATES[state][0]] if state else [],
+        search=text.strip() or text,
+        with_leases=True,
+    )
+    rows = {(name, each.name): (name, each) for name, each in (*exact, *found.rows)}
+    found.rows[:] = rows.values()
+    deleted = await ended(visit, visit.get("ns"), GLANCE_ROWS_MAX, target=text.strip() or text) if is_first else None
+    if deleted and len(exact + kept) == 1 and not found.more and len(namespaces.rows) <= NAMESPACES_ASKED_MAX:
         only = (exact + kept)[0][0], text
-        others = {(each.namespace, each.resource) for _, each in shown["deleted"].rows}
-        if others | {(name, each.name) for name, each in found.rows} <= {only}:
+        if {(each.namespace, each.resource) for each in deleted.rows} | rows.keys() <= {only}:
             raise web.HTTPSeeOther(resource_link(*only))
-    return shown | {
+    return {
+        "deleted": deleted,
         "namespaces": namespaces,
         "totals": {each: sum(numbers.values()) for each, numbers in counts.items()},
         "found": found,
@@ -79,22 +79,6 @@ async def _named(visit: Visit, namespaces: ListPart, text: str) -> tuple[list[tu
             story = await visit.find("ResourceService.Explain", namespace=name, resource=text)
             kept += [(name, story)] if story and story.kept else []
     return exact, kept
-
-
-async def _deletions(visit: Visit) -> Context:
-    name, after = visit.get("ns"), visit.get("later")
-    deleted = await visit.gather(
-        "CleanupService.ListCleanups",
-        {name: 1},
-        ROWS_MAX,
-        after,
-        for_s=SEARCH_S_MAX if after else GLANCE_S_MAX,
-        all_namespaces=not name,
-        states=[resource_pb2.RESOURCE_STATE_CLEANED],
-        target=visit.get("q"),
-    )
-    status = (await visit.call("ClusterService.GetStatus")).status.cleanup  # afterwards: the record only moves on
-    return {"deleted": deleted, "status": status}
 
 
 async def namespaces(visit: Visit) -> Context:

@@ -1,28 +1,28 @@
 """The pages. Each function fetches what the template of its name shows, and changes nothing."""
 
 import asyncio
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
+
+from aiohttp import web
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.space import Space, merged
+from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import REPEATED, EndedBy, Wait, ended_by
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
+from garbagetruck.cluster.observe.console.history import ended
 from garbagetruck.cluster.observe.console.rendering import link, word
-from garbagetruck.cluster.observe.console.visit import ListPart, Visit, sizes
+from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, GLANCE_ROWS_MAX, ROWS_MAX, Context, Visit, sizes
 from garbagetruck.v1 import event_pb2, resource_pb2
 
-Context: TypeAlias = dict[str, Any]
-
-ROWS_MAX = 100
-GLANCE_ROWS_MAX = 8
-"""Rows of a list that shares its page with others."""
 HOLDERS_COMPARED_MAX = 1_000
 OVERDUE_MS_MAX = 300_000
-ANSWER_WAIT_S = 2.0
-"""How long a page waits for the leader or the storage."""
+LATELY_MS = HOUR_MS
+"""How far back the first page looks for a grant that sees a part. The storage reads all rows to find that part."""
 WITHIN_DEFAULT = "7d"
 
 BRAKED = "What the silent holders used is safe for now. Mend their network, or release the brake if they are gone."
@@ -165,13 +165,15 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
 async def now(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
+    since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
     return {
         "status": status,
         "roots": sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes),
         "problems": problems(status),
         "curves": visit.curves.values(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
-        "cleaned": await _latest(visit, event_pb2.EVENT_TYPE_CLEANUP_DONE, event_pb2.EVENT_TYPE_CLEANUP_STEP_DONE),
+        "cleaned": await ended(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms) if _may_read(visit) else None,
+        "is_last_hour": bool(since_ms),
     }
 
 
@@ -242,13 +244,31 @@ def _state_of(handler: Any) -> tuple[str, str]:
 
 
 async def resource(visit: Visit) -> Context:
-    story = await visit.call("ResourceService.Explain", namespace=visit.get("ns"), resource=visit.get("name"))
+    story = await _story(visit)
     it, contains_kept = story.resource, any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
     has_work = bool(it.target) and not (it.kept_by or contains_kept)
     actions = allowed_actions(state, has_failed=bool(it.last_error), has_work=has_work, is_held=bool(it.holds))
     endings = await _endings(visit, story) if state in ("", "cleaned") else []
     return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions, "endings": endings}
+
+
+async def _story(visit: Visit) -> Any:
+    """What the cluster knows of a name. A name that it has forgotten leads to the history, if that has it."""
+    namespace, name = visit.get("ns"), visit.get("name")
+    try:
+        return await visit.call("ResourceService.Explain", namespace=namespace, resource=name)
+    except CallError as error:
+        if error.answer.reason in ("RESOURCE_NOT_FOUND", "NAMESPACE_NOT_FOUND"):
+            chosen = (
+                namespace if error.answer.reason == "RESOURCE_NOT_FOUND" else ""
+            )  # the history outlives a namespace
+            if any(
+                each.namespace == namespace
+                for each in (await ended(visit, chosen, GLANCE_ROWS_MAX, resource=name)).rows
+            ):
+                raise web.HTTPSeeOther(link("/history", ns=chosen, resource=name)) from None
+        raise
 
 
 async def _endings(visit: Visit, story: Any) -> list[Any]:
@@ -270,7 +290,12 @@ async def holders(visit: Visit) -> Context:
     if name:
         where = {namespace: each.leases for namespace, each in found.rows}
         leases = await visit.gather("LeaseService.ListLeases", where, ROWS_MAX, visit.get("later"), holder=name)
-    expired = await _latest(visit, event_pb2.EVENT_TYPE_LEASE_EXPIRED, event_pb2.EVENT_TYPE_HOLDER_REFUSED)
+    expired = None
+    if _may_read(visit):
+        types = [event_pb2.EVENT_TYPE_LEASE_EXPIRED, event_pb2.EVENT_TYPE_HOLDER_REFUSED]
+        expired = await visit.across(
+            "EventService.ListEvents", visit.get("ns"), GLANCE_ROWS_MAX, types=types, actor=name
+        )
     return {
         "namespaces": namespaces,
         "found": found,
@@ -304,8 +329,8 @@ async def events(visit: Visit) -> Context:
     if kind and kind not in EVENT_TYPES:
         raise invalid("type", "is no kind of event; choose one from the list")
     filters: Context = {"resource": visit.get("resource"), "actor": visit.get("actor")}
-    types = [EVENT_TYPES[kind]] if kind else []
-    found = await _across(visit, "EventService.ListEvents", ROWS_MAX, visit.get("after"), types=types, **filters)
+    filters["types"] = [EVENT_TYPES[kind]] if kind else []
+    found = await visit.across("EventService.ListEvents", visit.get("ns"), ROWS_MAX, visit.get("after"), **filters)
     return {"found": found, "types": EVENT_TYPES}
 
 
@@ -318,13 +343,6 @@ async def _ask(visit: Visit, method: str, **fields: Any) -> tuple[Any, str]:
         return None, str(error) or "it did not answer in time"
 
 
-async def _latest(visit: Visit, *types: int) -> ListPart | None:
-    """The newest events of these types; None for a grant that may not read."""
-    if visit.who.grant.name and "read" not in visit.who.grant.verbs:
-        return None
-    return await _across(visit, "EventService.ListEvents", GLANCE_ROWS_MAX, "", types=types, actor=visit.get("holder"))
-
-
-async def _across(visit: Visit, method: str, limit: int, after: str, **filters: Any) -> ListPart:
-    """A list that can span all namespaces by itself."""
-    return await visit.gather(method, {visit.get("ns"): 1}, limit, after, all_namespaces=not visit.get("ns"), **filters)
+def _may_read(visit: Visit) -> bool:
+    """Whether the visitor may read anything at all."""
+    return not visit.who.grant.name or "read" in visit.who.grant.verbs

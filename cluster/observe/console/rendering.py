@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-from garbagetruck.base import wording
+from garbagetruck.base import history, wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
+from garbagetruck.base.roots import DRAWN_NAME
+from garbagetruck.base.targets import searchable
 from garbagetruck.base.waits import REPEATED, Wait
 from garbagetruck.cluster.machine.queries import fold
 from garbagetruck.v1 import event_pb2
@@ -48,10 +50,10 @@ def templates() -> "Environment":
     environment.globals.update(link=link, resource_link=resource_link)
     environment.globals.update(Wait=Wait, REPEATED=REPEATED, wait_words={each: each.words for each in Wait})
     environment.filters.update(
-        number="{:,}".format, counted=counted, span=_span, moment=moment, named=_named, curve=_curve, item=_item
+        number="{:,}".format, counted=counted, span=_span, moment=moment, named=named, curve=_curve, item=_item
     )
     environment.filters.update(labels=_labels, duration=_duration, outcome=_outcome, read_ms=wording.read_ms)
-    environment.filters.update(size=format_bytes)
+    environment.filters.update(size=format_bytes, beside=_beside, cause=_cause, removed=_removed)
     as_markup = environment.filters["safe"]
     environment.filters["sentence"] = lambda text: as_markup(_sentence_html(text))
     environment.filters["marked"] = lambda text, searched: as_markup(_marked_html(text, searched))
@@ -113,7 +115,7 @@ def _labels(labels: Mapping[str, str], searched: str) -> list[str]:
     return sorted(map("=".join, labels.items()), key=lambda each: (fold(searched.strip()) not in fold(each), each))
 
 
-def _named(message: Any, field: str) -> str:
+def named(message: Any, field: str) -> str:
     """An enum field in words; empty if it is not set."""
     number = getattr(message, field)
     return word(message.DESCRIPTOR.fields_by_name[field].enum_type.values_by_number[number].name) if number else ""
@@ -121,6 +123,24 @@ def _named(message: Any, field: str) -> str:
 
 def _outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
     return word(event_pb2.CleanupOutcome.Name(number))
+
+
+def _beside(target: str, name: str) -> str:
+    """What a target adds to its resource's name. A temporary thing is named by its path, or by the last part of it."""
+    plain, name = searchable(target).removesuffix("/"), name.removesuffix("/")
+    if name in (plain, plain.partition(":")[2]):
+        return ""
+    folder, _, last = plain.rpartition("/")
+    return f"in {folder}/" if DRAWN_NAME.search(last) and name.rpartition("/")[2] == last else target
+
+
+def _cause(row: Any) -> str:
+    return history.cause_words(named(row, "cause") or "unknown", row.actor)
+
+
+def _removed(row: Any) -> str:
+    size = row.removed_bytes if row.HasField("removed_bytes") else None
+    return history.size_words(named(row, "outcome"), size, is_trashed=bool(row.trash_until_wall_ms))
 
 
 def _item(seen: Any, name: str) -> str:

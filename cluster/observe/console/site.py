@@ -24,10 +24,10 @@ from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
 from garbagetruck.cluster.api.errors import CallError, of_reason
-from garbagetruck.cluster.observe.console import browsing, pages
+from garbagetruck.cluster.observe.console import browsing, history, pages
 from garbagetruck.cluster.observe.console.actions import ACTIONS, OFFERS
 from garbagetruck.cluster.observe.console.rendering import FOLDER, templates
-from garbagetruck.cluster.observe.console.visit import Curves, Invoke, Visit
+from garbagetruck.cluster.observe.console.visit import ROWS_MAX, Context, Curves, Invoke, Visit
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import header_pb2
 
@@ -46,6 +46,7 @@ REASON_BYTES_MAX = 1_024
 PAGES = {
     "/": pages.now,
     "/cleanups": pages.cleanups,
+    "/history": history.history,
     "/r/{ns}": pages.resource,
     "/r/{ns}/{name:.+}": pages.resource,
     "/resources": browsing.resources,
@@ -144,18 +145,19 @@ class Console:
 
     def _render(self, request: web.Request, visit: Visit, page: str, code: int = 200, /, **shown: Any) -> web.Response:
         shown |= {"page": page, "visit": visit, "node": self._status(), "now_ms": time.time_ns() // 1_000_000}
-        is_search = page == "resources" and visit.get("q")  # it costs too much to repeat
+        is_search = page in ("resources", "history") and _is_search(request, visit)  # it costs too much to repeat
         is_live = request.method == "GET" and request.path != "/login" and page != "confirm" and not is_search
         template = templates().get_template(f"{page}.html")
         text = template.render(shown, is_live=is_live, offers=OFFERS, read_only=_read_only(request, visit))
         return web.Response(status=code, text=text, content_type="text/html", headers=HEADERS)
 
     async def _page(
-        self, page: Callable[[Visit], Awaitable[pages.Context]], request: web.Request, visit: Visit
+        self, page: Callable[[Visit], Awaitable[Context]], request: web.Request, visit: Visit
     ) -> web.Response:
         await self._identify(visit)
-        async with self._searching if visit.get("q") else self._rendering:
-            return self._render(request, visit, page.__name__, **await page(visit))
+        async with self._searching if _is_search(request, visit) else self._rendering:
+            shown = await page(visit)
+            return self._render(request, visit, page.__name__, 400 if "problem" in shown else 200, **shown)
 
     async def _action(self, request: web.Request, visit: Visit) -> web.Response:
         await self._identify(visit)
@@ -230,6 +232,10 @@ class Console:
         return response
 
 
+def _is_search(request: web.Request, visit: Visit) -> bool:
+    return request.path == "/history" or bool(visit.get("q"))
+
+
 def _redirect(path: str) -> web.Response:
     return web.Response(status=HTTPStatus.SEE_OTHER, headers=HEADERS | {"Location": path})
 
@@ -250,7 +256,7 @@ async def _fields(request: web.Request) -> list[tuple[str, str]]:
     try:
         sent = (await request.read()).decode() if request.method == "POST" else request.rel_url.raw_query_string
         (request.path + sent).encode()  # raw bytes in the address arrive as surrogates
-        return [*request.match_info.items(), *parse_qsl(sent, errors="strict", max_num_fields=2 * pages.ROWS_MAX)]
+        return [*request.match_info.items(), *parse_qsl(sent, errors="strict", max_num_fields=2 * ROWS_MAX)]
     except ValueError as error:
         raise web.HTTPBadRequest(text="The request is not UTF-8, or has too many fields.\n") from error
 

@@ -10,25 +10,28 @@ Must not know: HTTP and HTML.
 """
 
 import asyncio
-import re
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
-from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.base.durations import DurationError
+from garbagetruck.base.moments import parse_spelled_duration_ms
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import PAGE_SIZE_MAX
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.queries import SCANNED_ROWS_MAX, Summary
 from garbagetruck.v1 import header_pb2
+
+Context: TypeAlias = dict[str, Any]
+"""What a page hands to its template."""
 
 LIST_ROWS_MAX = 4 * SCANNED_ROWS_MAX
 """A list makes no further call after its calls may have looked at this many rows."""
@@ -38,8 +41,11 @@ SAMPLE_INTERVAL_S = 60.0
 FIRST_SAMPLE_S = 0.25
 """How often a starting node looks whether it can take its first sample."""
 SAMPLES_MAX = 60
-BLANK_AT_UNIT = re.compile(r" (?![0-9])|(?<![0-9]) ")
-UNIT_WORD = re.compile(r"(?:week|day|hour|minute|min|second)s?|w", re.IGNORECASE)
+ROWS_MAX = 100
+GLANCE_ROWS_MAX = 8
+"""Rows of a list that shares its page with others."""
+ANSWER_WAIT_S = 2.0
+"""How long a page waits for the leader or the storage."""
 
 
 class Invoke(Protocol):
@@ -91,6 +97,8 @@ class ListPart:
     """Whether it ends before it is full, because it may look no further."""
     searched: int = 0
     """How many resources a search has compared."""
+    answer: Any = None
+    """That of the last call."""
 
 
 @dataclass(slots=True)
@@ -114,11 +122,10 @@ class Visit:
         return [value for key, value in self.fields if key == name]
 
     def duration_ms(self, name: str, default: str = "") -> int:
-        """A field such as `36h`, `60 days` or `2 weeks`. Months and years are refused, since their lengths vary."""
+        """A field such as `36h`, `60 days` or `2 weeks`."""
         typed = self.get(name) or default
-        text = BLANK_AT_UNIT.sub("", typed)
         try:
-            return parse_duration_ms(UNIT_WORD.sub(lambda found: found[0][0].lower(), text))
+            return parse_spelled_duration_ms(typed)
         except DurationError:
             raise invalid("duration", f"{typed[:40]!r} is not understood; write 36h, 60 days or 2 weeks") from None
 
@@ -153,21 +160,31 @@ class Visit:
         return ListPart([(each.name, each) for each in found.namespaces], found.next_page_token)
 
     async def gather(
-        self, method: str, sizes: Mapping[str, int], limit: int, after: str = "", for_s: float = 0, **filters: Any
+        self,
+        method: str,
+        sizes: Mapping[str, int],
+        limit: int,
+        after: str = "",
+        for_s: float = 0,
+        *,
+        is_slow: bool = False,
+        **filters: Any,
     ) -> ListPart:
         """Up to `limit` rows of a list. `sizes` has the namespaces by rising name, each with its number of rows.
 
-        It looks at `LIST_ROWS_MAX` rows, or for `for_s` seconds if that is more.
+        It looks at `LIST_ROWS_MAX` rows, or for `for_s` seconds if that is more. If its calls are slow, only the first
+        is made regardless of the time.
         """
         first, _, token = after.partition(":")
         rows: list[tuple[str, Any]] = []
+        page: Any = None
         looked_at, searched, until_s = 0, 0, time.monotonic() + for_s
         for name in (name for name, size in sizes.items() if size and name >= first):
             token = token if name == first else ""
             while True:
-                is_spent = looked_at >= LIST_ROWS_MAX and time.monotonic() >= until_s
+                is_spent = looked_at >= (1 if is_slow else LIST_ROWS_MAX) and time.monotonic() >= until_s
                 if len(rows) >= limit or is_spent:
-                    return ListPart(rows, f"{name}:{token}", len(rows) < limit, searched)
+                    return ListPart(rows, f"{name}:{token}", len(rows) < limit, searched, page)
                 try:
                     page = await self.call(
                         method, namespace=name, page_size=limit - len(rows), page_token=token, **filters
@@ -175,7 +192,7 @@ class Visit:
                 except CallError as error:
                     if not looked_at or error.answer.reason not in ("RATE_LIMITED", "OVERLOADED"):
                         raise
-                    return ListPart(rows, f"{name}:{token}", is_stopped=True, searched=searched)
+                    return ListPart(rows, f"{name}:{token}", is_stopped=True, searched=searched, answer=page)
                 items = getattr(page, page.DESCRIPTOR.fields_by_number[2].name)  # every list has them after the header
                 rows += ((name, each) for each in items)
                 token = page.next_page_token
@@ -183,7 +200,13 @@ class Visit:
                 looked_at += SCANNED_ROWS_MAX if token else min(CALL_ROWS + sizes[name], SCANNED_ROWS_MAX)
                 if not token:
                     break
-        return ListPart(rows, searched=searched)
+        return ListPart(rows, searched=searched, answer=page)
+
+    async def across(
+        self, method: str, namespace: str, limit: int, after: str = "", for_s: float = 0, **filters: Any
+    ) -> ListPart:
+        """As `gather`, for a list that spans all namespaces by itself if none is named."""
+        return await self.gather(method, {namespace: 1}, limit, after, for_s, all_namespaces=not namespace, **filters)
 
 
 def sizes(namespaces: ListPart, *counts: str) -> dict[str, int]:

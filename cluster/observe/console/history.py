@@ -1,0 +1,192 @@
+"""The page of the history, and the lists of ended cleanups on other pages. They change nothing.
+
+Invariant: a list says what it covers, so that "nothing found" is never taken for "not deleted". If the history cannot
+be read, the list says why, and shows the cluster's own record of recent deletions instead.
+"""
+
+import asyncio
+import datetime as dt
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+from garbagetruck.base import history as words
+from garbagetruck.base.moments import MomentError, parse_moment_ms
+from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.api.errors import CallError, invalid
+from garbagetruck.cluster.api.pages import next_page_token
+from garbagetruck.cluster.observe.console.rendering import link, moment, named
+from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, ROWS_MAX, Context, ListPart, Visit
+from garbagetruck.v1 import cleanup_pb2, event_pb2, history_pb2, resource_pb2
+
+SEARCH_S_MAX = 5.0
+WHOLE_DAY = re.compile(r"today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2}", re.IGNORECASE)
+LABELS = {
+    "target": "Path contains",
+    "name_prefix": "Name begins with",
+    "resource": "Whole name",
+    "namespace": "Namespace",
+    "since": "Since",
+    "until": "Until",
+    "page_token": "The link to this page",
+}
+"""What the form calls the fields that an error can name."""
+STORAGE_FAILURES = ("STORAGE_ABSENT", "STORAGE_AWAY", "STORAGE_REFUSED")
+NOT_RECORDING = "it has recorded nothing yet; if that lasts, storage.history_retention is 0, or the page Now says why"
+CLEANED = (resource_pb2.RESOURCE_STATE_CLEANED,)
+OUTCOMES = {
+    event_pb2.CLEANUP_OUTCOME_DELETED: history_pb2.HISTORY_OUTCOME_DELETED,
+    event_pb2.CLEANUP_OUTCOME_ALREADY_GONE: history_pb2.HISTORY_OUTCOME_ALREADY_GONE,
+    event_pb2.CLEANUP_OUTCOME_SETTLED: history_pb2.HISTORY_OUTCOME_SETTLED,
+    event_pb2.CLEANUP_OUTCOME_KEPT: history_pb2.HISTORY_OUTCOME_KEPT,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """Cleanups that have ended."""
+
+    part: ListPart
+    rows: list[history_pb2.HistoryRow]
+    is_lasting: bool = True
+    """Whether they come from the history. The recent record knows no causes, sizes or keeps."""
+    failure: str = ""
+    """Why a history that exists was not read."""
+    is_latest_first: bool = True
+
+    @property
+    def next_page(self) -> dict[str, str]:
+        """The field of an address that goes on after these rows."""
+        return {"after" if self.is_lasting else "later": self.part.more.partition(":")[2]}
+
+    def gaps(self) -> list[str]:
+        gaps = self.part.answer.gaps if self.is_lasting else ()
+        return [words.gap_words(each.since_wall_ms, each.until_wall_ms, each.reason, moment) for each in gaps]
+
+    def coverage(self) -> Iterator[str]:
+        answer = self.part.answer
+        if self.is_lasting:
+            yield words.reach_words(answer.history_since_wall_ms, answer.history_until_wall_ms, moment)
+            if answer.limited_by_grant:
+                yield words.LIMITED_BY_GRANT
+        elif self.is_latest_first:
+            yield "These are only the latest deletions. A search, or a period, finds earlier ones."
+        elif answer.record_since_wall_ms:
+            yield f"The record reaches back to {moment(answer.record_since_wall_ms + 999)}. It says nothing of before."
+        else:
+            yield "The record reaches back to an unknown time." if answer.record_since_ms else "The record is empty."
+
+    def sums(self) -> Iterator[str]:
+        sums = words.Sums()
+        for each in self.rows if self.is_lasting else ():
+            size = each.removed_bytes if each.HasField("removed_bytes") else None
+            sums.add(named(each, "outcome"), size, is_trashed=bool(each.trash_until_wall_ms))
+        return sums.lines()
+
+
+async def history(visit: Visit) -> Context:
+    texts = {each: visit.get(each).strip() for each in ("ns", "target", "prefix")} | {"resource": visit.get("resource")}
+    try:
+        since_ms, until_ms = _period(visit)
+        filters: Context = {"target": texts["target"], "name_prefix": texts["prefix"], "resource": texts["resource"]}
+        filters |= {"since_wall_ms": since_ms, "until_wall_ms": until_ms}
+        found = await _search(visit, texts["ns"], filters)
+    except CallError as error:
+        if error.field not in LABELS:
+            raise
+        return {"problem": f"{LABELS[error.field]}: {error.message.removeprefix(f'{error.field}: ')}"}
+    period = {name: moment(at_ms) for name, at_ms in (("since", since_ms), ("until", until_ms)) if at_ms}
+    return {
+        "found": found,
+        "period": period,
+        "hints": words.target_hints(texts["target"]),
+        "this_search": link("/history", **texts, **period),
+        "next_page": link("/history", **texts, **period, **found.next_page),
+    }
+
+
+def _period(visit: Visit) -> tuple[int, int]:
+    """Its ends include whole seconds, as pages show them. A day without a time ends it with that day. 0: no bound."""
+    now, read = dt.datetime.now(dt.UTC), {}
+    for name in "since", "until":
+        try:
+            typed = visit.get(name).strip()
+            read[name] = max(1_000, parse_moment_ms(typed, now) // 1_000 * 1_000) if typed else 0
+        except MomentError as error:
+            raise invalid(name, str(error)) from None
+    if read["until"]:
+        read["until"] += DAY_MS - 1 if WHOLE_DAY.fullmatch(visit.get("until").strip()) else 999
+    if 0 < read["until"] < read["since"]:
+        since, until = moment(read["since"]), moment(read["until"])
+        raise invalid("since", f"{since} is later than Until, {until}; swap them, or add the dates")
+    return read["since"], read["until"]
+
+
+async def _search(visit: Visit, namespace: str, filters: Context) -> Ended:
+    """A further page comes from the same source as the first."""
+    if token := visit.get("later"):
+        return await _recent(visit, namespace, ROWS_MAX, token, SEARCH_S_MAX, filters)
+    if token := visit.get("after"):
+        return await _lasting(visit, namespace, ROWS_MAX, token, SEARCH_S_MAX, filters)
+    return await ended(visit, namespace, ROWS_MAX, SEARCH_S_MAX, **filters)
+
+
+async def ended(
+    visit: Visit, namespace: str, limit: int, for_s: float = 0, *, floor_ms: int = 0, **filters: Any
+) -> Ended:
+    """The first rows of a namespace, or of all. Without `for_s`, it does not wait long for the storage.
+
+    `floor_ms` spares the storage a search before that time.
+    """
+    try:
+        async with asyncio.timeout(None if for_s else ANSWER_WAIT_S):
+            found = await _lasting(visit, namespace, limit, "", for_s, {"since_wall_ms": floor_ms} | filters)
+        if found.rows or found.part.answer.history_since_wall_ms:
+            return found
+        failure = NOT_RECORDING
+    except TimeoutError:
+        failure = "the storage took too long for this page; the page History waits longer"
+    except CallError as error:
+        if error.answer.reason not in STORAGE_FAILURES:
+            raise
+        is_absent = error.answer.reason == "STORAGE_ABSENT"
+        failure = "" if is_absent else error.message.removeprefix("the history cannot be read: ")
+    latest = None if any(filters.values()) else await _latest(visit, namespace, limit)
+    return replace(latest or await _recent(visit, namespace, limit, "", for_s, filters), failure=failure)
+
+
+async def _lasting(visit: Visit, namespace: str, limit: int, token: str, for_s: float, filters: Context) -> Ended:
+    filters = filters | {"is_slow": True}
+    part = await visit.across("CleanupService.ListHistory", namespace, limit, f"{namespace}:{token}", for_s, **filters)
+    return Ended(part, [row for _, row in part.rows])
+
+
+async def _recent(visit: Visit, namespace: str, limit: int, token: str, for_s: float, filters: Context) -> Ended:
+    filters = filters | {"states": CLEANED}
+    part = await visit.across("CleanupService.ListCleanups", namespace, limit, f"{namespace}:{token}", for_s, **filters)
+    return Ended(part, [_as_row(each) for _, each in part.rows], is_lasting=False, is_latest_first=False)
+
+
+async def _latest(visit: Visit, namespace: str, limit: int) -> Ended | None:
+    """The end of the record, which the API lists from its start. Its rows are numbered as their events are."""
+    types = [event_pb2.EVENT_TYPE_CLEANUP_DONE, event_pb2.EVENT_TYPE_CLEANUP_STEP_DONE]
+    events = await visit.across("EventService.ListEvents", namespace, limit, types=types)
+    if not events.rows:
+        return None
+    request = cleanup_pb2.ListCleanupsRequest(namespace=namespace, all_namespaces=not namespace, states=CLEANED)
+    found = await _recent(visit, namespace, limit, next_page_token(request, events.rows[-1][1].index - 1), 0, {})
+    return Ended(replace(found.part, more="", is_stopped=False), found.rows[::-1], is_lasting=False)
+
+
+def _as_row(cleaned: Any) -> history_pb2.HistoryRow:
+    return history_pb2.HistoryRow(
+        at_wall_ms=cleaned.cleaned_wall_ms,
+        namespace=cleaned.namespace,
+        resource=cleaned.resource,
+        last_holder=cleaned.last_holder,
+        handler=cleaned.spec.handler,
+        target=cleaned.target,
+        outcome=OUTCOMES.get(cleaned.outcome, history_pb2.HISTORY_OUTCOME_UNREPORTED),
+        trash_until_wall_ms=cleaned.trash_until_wall_ms,
+    )

@@ -1,0 +1,171 @@
+"""The console searches the history, says what the answer covers, and names a temporary thing once."""
+
+import asyncio
+import re
+from urllib.parse import quote, urlencode
+
+import pytest
+
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.observe.console import history
+from garbagetruck.storage.errors import StorageDamaged
+from garbagetruck.storage.history import Gap
+from tests.support.console import GRANTS, HOSTILE, MARKUP, TOKENS
+from tests.support.history import NOON_MS, Recorded, row
+from tests.support.orphans import claim, orphan
+from tests.unit.api.stand import closed
+from tests.unit.observe.site import served
+
+DRAWN = "gt0abcdefghijklm.pdf"
+
+
+@pytest.fixture
+def recorded(site):
+    return Recorded(site.api)
+
+
+def names(page):
+    return [each.rpartition("/")[2] for each in page.links("/r/")]
+
+
+def delete(site, name):
+    site.api.gateway.apply(ReportCleanup("default", name, claim(site.api, name).token, ReportResult.DONE, "", 0))
+
+
+@pytest.mark.parametrize("path", ["/", "/history", "/resources?q=files"])
+async def test_row_shows_holder_cause_and_size(site, recorded, path):
+    why = {"cause": "erased", "actor": "ann", "reason": "ticket 4711"}
+    await recorded.add(row("a", last_holder="web-1", removed_bytes=2_048, **why), row("b", 1_000))
+    text = (await site.get(path)).text
+    assert "2020-01-01 12:00:00 web-1 erased by ann ticket 4711 2.0 KiB deleted" in text
+    assert "2020-01-01 12:00:01 unknown unknown deleted" in text
+
+
+async def test_filters(site, recorded):
+    await recorded.add(row("a"), row("ab", 10_500), row("dir", 20_000), row("x", 30_000, namespace="gone"))
+    for query, expected in (
+        ({}, ["x", "dir", "ab", "a"]),
+        ({"ns": "default", "prefix": "a"}, ["ab", "a"]),
+        ({"resource": "a"}, ["a"]),
+        ({"target": " /files/dir/within.txt "}, ["dir"]),
+        ({"since": "2020-01-01 12:00:10", "until": "2020-01-01 12:00:10 UTC"}, ["ab"]),
+        ({"since": "2020-01-01T13:00:15+01:00", "until": "2020-01-01"}, ["x", "dir"]),
+        ({"since": "2 days ago"}, []),
+    ):
+        assert names(await site.get(f"/history?{urlencode(query)}")) == expected, query
+
+
+async def test_links_fix_a_relative_period_and_keep_the_filters(site, recorded):
+    await recorded.add(row("other"), *(row(f"r{number}", number) for number in range(120)))
+    first = await site.get("/history?prefix=r&since=5000+weeks&until=1h")
+    (following,) = first.links("after=")
+    assert re.fullmatch(r"/history\?prefix=r&since=1970-[^&]+&until=20[^&]+&after=.+", following)
+    second = await site.get(following)
+    assert names(first) + names(second) == [f"r{number}" for number in reversed(range(120))]
+    assert (second.links("after="), "data-live" in first.body) == ([], False)
+
+
+async def test_i13_empty_answer_shows_reach_and_gaps(site, recorded):
+    await recorded.add(row("a", 500), until_ms=60_500, gap=Gap(NOON_MS + 1_500, NOON_MS + 2_500, "lost"))
+    for path in "/history?target=b", "/resources?q=b":
+        text = (await site.get(path)).text
+        assert "reaches from 2020-01-01 12:00:01 to 2020-01-01 12:01:00" in text
+        assert "may lack cleanups from 2020-01-01 12:00:01 to 2020-01-01 12:00:03: lost" in text
+
+
+async def test_i13_partial_search_does_not_say_that_nothing_matches(site, recorded, monkeypatch):
+    monkeypatch.setattr(history, "SEARCH_S_MAX", 1e-9)
+    await recorded.add(row("wanted"), *(row(f"r{number}", 1) for number in range(1_100)))
+    page = await site.get("/history?target=wanted")
+    assert ("has not looked at everything" in page.text, "matches." in page.text, names(page)) == (True, False, [])
+    while page.links("after="):
+        page = await site.get(page.links("after=")[0])
+    assert names(page) == ["wanted"]
+
+
+@pytest.mark.parametrize(
+    ("query", "said"),
+    [
+        ("since=3+months", "Since: '3 months' is not a time; write it as in 2h (ago)"),
+        ("until=9999-12-31T23:59-23:00", "Until: '9999-12-31T23:59-23:00' is not a time"),
+        ("since=1h&until=2h", "swap them"),
+        ("ns=typo", "Namespace: no namespace 'typo'"),
+        ("ns=a:b", "Namespace: "),
+        ("prefix=" + "x" * 1_025, "Name begins with: "),
+        ("target=" + "x" * 4_097, "Path contains: "),
+        ("after=x", "The link to this page: "),
+        ("later=x", "The link to this page: "),
+    ],
+    ids=range(9),
+)
+@pytest.mark.usefixtures("recorded")
+async def test_bad_input_names_its_field_and_keeps_the_form(site, query, said):
+    page = await site.get(f"/history?{query}")
+    assert (page.status, said in page.text, page.links("/history", "action")) == (400, True, ["/history"]), page.text
+
+
+async def test_without_storage_the_recent_record_is_searched(site, monkeypatch):
+    monkeypatch.setattr(history, "ROWS_MAX", 2)
+    for name in "abc":
+        await orphan(site.api, name, name)
+        delete(site, name)
+    first = await site.get("/history?since=2000-01-01")
+    assert ("has no storage" in first.text, "The record reaches back to" in first.text) == (True, True)
+    assert names(first) + names(await site.get(first.links("later=")[0])) == ["a", "b", "c"]
+    assert [names(await site.get(path)) for path in ("/", "/history")] == [["c", "b", "a"], ["c", "b"]]
+    assert names(await site.get("/search?q=a&later=:old")) == ["a"]
+
+
+async def test_unreadable_history_is_not_called_empty(site, recorded, monkeypatch):
+    async def damaged():
+        raise StorageDamaged("bad line")
+
+    await orphan(site.api, "a", "a")
+    delete(site, "a")
+    assert "it has recorded nothing yet" in (await site.get("/history")).text
+    monkeypatch.setattr(recorded.history, "extent", damaged)
+    page = await site.get("/history")
+    assert ("The history cannot be read: bad line" in page.text, names(page)) == (True, ["a"])
+    monkeypatch.setattr(recorded.history, "extent", asyncio.Event().wait)
+    monkeypatch.setattr(history, "ANSWER_WAIT_S", 0.01)
+    page = await site.get("/")
+    assert ("The history cannot be read" in page.text, names(page)) == (True, ["a"])
+
+
+async def test_tenant_sees_only_its_rows(tmp_path):
+    async with served(closed(tmp_path, GRANTS)) as site:
+        await Recorded(site.api).add(row("uploads/1"), row("secret/2"), row("uploads/3", namespace="secret"))
+        await site.post("/login", {"token": TOKENS["operator"]})
+        for path in "/history", "/history?target=files", "/resources?q=files":
+            page = await site.get(path)
+            assert (names(page), "your grant does not cover" in page.text) == (["1"], True)
+        assert site.status().access.refusals == ()
+        for path in "/history?ns=secret", "/r/default/secret/2", "/r/secret/uploads/3":
+            assert (await site.get(path)).status == 403
+
+
+@pytest.mark.parametrize("namespace", ["default", "gone"])
+@pytest.mark.parametrize("name", HOSTILE, ids=range(len(HOSTILE)))
+async def test_row_of_a_forgotten_name_leads_to_its_history(site, recorded, namespace, name):
+    texts = dict.fromkeys(("last_holder", "actor", "reason", "handler"), MARKUP + "\u202e")
+    await recorded.add(row(name, namespace=namespace, **texts), gap=Gap(NOON_MS, NOON_MS + 1, MARKUP))
+    for page in await site.follow("/history", "/r/"), await site.get(f"/history?since={quote(MARKUP)}"):
+        assert "\u202e" not in page.text
+        assert not [each for each in page.tags if each["tag"] == "marquee" or "onstart" in each]
+    assert len((await site.follow("/history", "/r/")).links("/r/")) == 1
+
+
+@pytest.mark.parametrize("name", [f"/up/{DRAWN}", f"granted/{DRAWN}"])
+async def test_temporary_path_is_shown_once(site, name):
+    async def counts(*paths):
+        return [(await site.get(path)).text.count(DRAWN) for path in paths]
+
+    await site.lease(name, f"up/{DRAWN}", holder="temp@web-1", release=True)
+    assert await counts("/resources", "/cleanups", "/cleanups?view=coming") == [1, 1, 1]
+    assert re.search(r"/up/.*temp@web-1", (await site.get("/cleanups")).text)
+    site.wait(2_001)
+    delete(site, name)
+    assert await counts("/", "/history", "/events?type=cleanup+done") == [1, 1, 1]
+    await Recorded(site.api).add(row(name, target=f"file:/up/{DRAWN}"))
+    assert await counts("/", "/history") == [1, 1]
