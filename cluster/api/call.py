@@ -18,6 +18,7 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.feed import EventFeed
 from garbagetruck.cluster.api.rights import UNCHECKED
 from garbagetruck.cluster.api.signs_of_life import SignsOfLife
+from garbagetruck.cluster.api.stream_closes import StreamCloses
 from garbagetruck.cluster.errors import Overloaded
 from garbagetruck.cluster.gateway import (
     CleanupResolver,
@@ -133,10 +134,12 @@ class Backend:
     """By host: when the leader was asked for the roots of its workers, and the answer."""
     feed: EventFeed = field(init=False)
     signs: SignsOfLife = field(init=False)
+    stream_closes: StreamCloses = field(init=False)
 
     def __post_init__(self) -> None:
         self.feed = EventFeed(self.gateway, self.machine)
         self.signs = SignsOfLife(self.gateway, self.machine)
+        self.stream_closes = StreamCloses(self.gateway)
 
 
 class Call:
@@ -169,6 +172,10 @@ class Call:
             margin_s = min(DEADLINE_MARGIN_S + remaining_s * TIMEOUT_ROUNDING, remaining_s / 2)
             timeout_s = min(remaining_s - margin_s, limits.timeout_ms_max / 1_000)
         self.deadline = asyncio.get_running_loop().time() + timeout_s
+
+    @property
+    def has_deadline(self) -> bool:
+        return self._remaining_s() is not None
 
     @property
     def timeout_s(self) -> float:

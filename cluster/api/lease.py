@@ -547,6 +547,7 @@ async def renew_one_session(call: Call, operation: RenewSessions) -> int:
     outcome = await _renew_once(call, operation, "session_ids")
     for _, refused in outcome.refusals:
         raise errors.of_refusal(refused)
+    call.node.stream_closes.withdraw(operation.session_ids[0])
     return outcome.remaining_ms[0]
 
 

@@ -47,6 +47,7 @@ from garbagetruck.cluster.api import (
 from garbagetruck.cluster.api.call import Backend, Call
 from garbagetruck.cluster.api.parsing import reader
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
+from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
 from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
 from garbagetruck.cluster.gateway import CallObserver
 
@@ -143,9 +144,9 @@ HEALTH = "grpc.health.v1.Health"
 OPTIONS = {
     "grpc.max_concurrent_streams": 10_000,  # on one connection; HTTP/2 makes the client wait for more
     "grpc.so_reuseport": 0,  # two nodes on one port would each get some of the calls
-    "grpc.keepalive_time_ms": 20_000,
-    "grpc.keepalive_timeout_ms": 10_000,
-    "grpc.http2.ping_timeout_ms": 10_000,
+    "grpc.keepalive_time_ms": 5_000,
+    "grpc.keepalive_timeout_ms": PING_TIMEOUT_MS,  # also TCP's timeout for data that is not acknowledged
+    "grpc.http2.ping_timeout_ms": PING_TIMEOUT_MS,
     "grpc.keepalive_permit_without_calls": 1,  # idle connections are pinged, and may ping
     "grpc.http2.max_pings_without_data": 0,
     "grpc.http2.min_ping_interval_without_data_ms": 4_000,  # clients may ping every 5 s, with some jitter
@@ -231,6 +232,7 @@ class ApiServer:
 
     async def drain(self) -> None:
         """Set health to NOT_SERVING, end streams, and refuse new calls."""
+        await self._node.stream_closes.stop()
         await self._health.enter_graceful_shutdown()
         self._draining = True
         while self._waiting:

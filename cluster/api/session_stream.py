@@ -1,14 +1,16 @@
 """`AttachSession`: while its stream is open, this node renews a session whose heartbeats are overdue.
 
-`machine/overdue.py` decides what such a renewal does. A stream that waits adds nothing to the log.
+`machine/overdue.py` decides what such a renewal does, and `stream_closes` what the stream's close means. A stream
+that waits adds nothing to the log.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
 
 from garbagetruck.cluster.api import access, errors, lease
 from garbagetruck.cluster.api.call import Call, require
+from garbagetruck.cluster.api.stream_closes import Watched
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.operations import RenewSessions
@@ -34,11 +36,27 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     require("session_id", request.session_id)
     if refusal := call.node.machine.not_enabled([_by_stream(call, request)]):
         raise errors.of_refusal(refusal)
-    await lease.renew_one_session(call, RenewSessions(call.entered_ms, call.namespace, (request.session_id,)))
-    if await _due_in_ms(call, request.session_id) is None:
+    began_s, stream_id = asyncio.get_running_loop().time(), call.node.draw_id()
+    opening = RenewSessions(call.entered_ms, call.namespace, (request.session_id,), stream_id=stream_id)
+    ttl_ms = await lease.renew_one_session(call, opening)
+    stream = Watched(call.namespace, request.session_id, stream_id, ttl_ms / 1_000, began_s)
+    if await _due_in_ms(call, stream) is None:
         await call.read()  # the session has not reached this node yet
+    try:
+        async with aclosing(_serve(call, request, stream)) as responses:
+            async for response in responses:
+                yield response
+    except (asyncio.CancelledError, GeneratorExit):
+        if not call.has_deadline:  # that would end the stream of a program that runs on
+            call.node.stream_closes.add(stream)
+        raise
+
+
+async def _serve(
+    call: Call, request: AttachSessionRequest, stream: Watched
+) -> AsyncGenerator[AttachSessionResponse, None]:
     loop, respond_at_s, probe_at_s, retry_s = asyncio.get_running_loop(), 0.0, 0.0, RETRY_S_MIN
-    while (due_in_ms := await _due_in_ms(call, request.session_id)) is not None:
+    while (due_in_ms := await _due_in_ms(call, stream)) is not None:
         probes = due_in_ms <= 0 and loop.time() >= probe_at_s
         if probes or loop.time() >= respond_at_s:
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
@@ -57,10 +75,11 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
         await asyncio.sleep(min(wait_s, respond_at_s - loop.time()))
 
 
-async def _due_in_ms(call: Call, session_id: str) -> int | None:
+async def _due_in_ms(call: Call, stream: Watched) -> int | None:
     view = await call.node.gateway.read(Consistency.STALE, timeout_s=RETRY_S_MAX)
+    stream.look(view)
     clock_ms = max(view.clock_ms, view.machine.clock_ms + min(view.age_ms, AGE_MS_MAX))
-    return view.machine.stream_due_in_ms(session_id, clock_ms)
+    return view.machine.stream_due_in_ms(stream.session_id, clock_ms)
 
 
 async def _renew(call: Call, request: AttachSessionRequest) -> None:

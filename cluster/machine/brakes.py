@@ -1,26 +1,30 @@
 """Brakes and circuit breakers, which hold back cleanups during an outage.
 
 When most holders seem to die at once, the cause is probably the cluster or the network. A brake then waits for the
-holders to return, for an operator, or until its time limit. A brake's scope is one namespace, or the fleet.
+holders to return, for an operator, or until its time limit. If they have all exited (see `departures`), it waits only
+for their replacements. A brake's scope is one namespace, or the fleet.
 
 Invariants:
 - A brake counts holders, not leases, and only expiries. One crashed service with ten thousand leases does not engage
   it; a network cut does.
 - A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
 - Once a holder has lost a lease, those with an `overdue` session count as missing, too. They would have lost theirs.
+- Replacements never count against silent holders: they neither keep a brake off, nor end it.
 - A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
 - An open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import islice, takewhile
-from typing import TypeVar
+from math import ceil
+from typing import NamedTuple, TypeVar
 
 import xxhash
 from msgspec.structs import replace
 
+from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX
 from garbagetruck.base.roots import TEMPORARY_HOLDER
-from garbagetruck.cluster.machine import kinds, sentences
+from garbagetruck.cluster.machine import departures, kinds, sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     Breaker,
@@ -33,6 +37,7 @@ from garbagetruck.cluster.machine.model import (
     Namespace,
     ReportResult,
     Resource,
+    Session,
 )
 from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker, SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, over_quota
@@ -48,6 +53,18 @@ RETURN_MS_MAX = 60_000
 """After a release, orphans wait again, but at most this long: a grace may be a month."""
 AWAITED_MAX = 1_000_000
 """Missing holders that an engaged brake records. Holders that take a new name at each start would pile up."""
+REPLACED_SHARE = 0.75
+"""About as many holders renew as before if this share of them does."""
+REPLACED_CHECK_MS = 5_000
+"""How often an engaged brake looks for replacements, in cluster time. It may have to read every session."""
+
+
+class Missing(NamedTuple):
+    """The holders that an engaged brake waits for."""
+
+    silent: int = 0
+    """They may be cut off and still at work."""
+    exited: int = 0
 
 
 def is_timer(state: State, lease: Lease) -> bool:
@@ -95,18 +112,35 @@ def _may_lose_holder(state: State, name: str) -> bool:
     return has_expired or state.timers.next_due((name, True), state.clock_ms) is not None
 
 
-def note_expiry(state: State, namespace_name: str, holder: str) -> None:
+def note_expiry(state: State, lease: Lease) -> None:
     """Record that a holder just lost a lease by expiry. `judge` follows at the end of the sweep."""
+    namespace_name, holder = lease.namespace, lease.holder
+    heard_ms = departures.note_loss(state, lease) if state.features.departures else None
+    if heard_ms is not None and kinds.of(state, lease) is HEARTBEAT:
+        _engage_for_straggler(state, state.namespaces[namespace_name], heard_ms)
     recent = state.expired_holders.setdefault(namespace_name, {})
     recent.pop(holder, None)
     recent[holder] = state.clock_ms
     _note_missing(state, namespace_name, holder)
 
 
-def note_silence(state: State, namespace_name: str, holder: str) -> None:
+def _engage_for_straggler(state: State, namespace: Namespace, heard_ms: int) -> None:
+    """A holder with a long TTL may have been cut off when replacements ended a brake, which would have held its things.
+
+    This brake has no known holders, and so waits for every missing one.
+    """
+    replaced_ms = max(departures.losses(state, scope).replaced_ms for scope in (namespace.name, FLEET))
+    if replaced_ms and heard_ms <= replaced_ms and _is_counted(namespace):
+        state.brake_missing[namespace.name] = {}
+        _store(state, namespace.name, reason := sentences.brake_engaged_again(), 0)
+        state.emit(EventType.BRAKE_ENGAGED, namespace.name, detail=reason)
+
+
+def note_silence(state: State, session: Session) -> None:
     """Record that a holder's session just became overdue, and evaluate both brakes."""
-    _note_missing(state, namespace_name, holder)
-    judge(state, namespace_name)
+    departures.note_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
+    _note_missing(state, session.namespace, session.holder)
+    judge(state, session.namespace)
     judge_fleet(state, alarmed=True)
 
 
@@ -116,6 +150,8 @@ def _note_missing(state: State, namespace_name: str, holder: str) -> None:
         _await(state, missing, holder)
     if state.fleet is not None and state.fleet.engaged and state.namespaces[namespace_name].brake.enabled:
         _await(state, state.fleet_missing, (namespace_name, holder))
+    if state.features.departures and _fleet_is_on(state):
+        _set_held(state, namespace_name, is_held=True)
 
 
 def _await(state: State, missing: dict[K, None], holder: K) -> None:
@@ -148,11 +184,14 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     silent = _silent(state) if scope == FLEET else 0
     twice_max = sum(_lost_with_leases_max(state, name) for name in recent)
     overdue = {name: state.overdue.holders.get(name, ()) for name in recent}
-    if not _too_many(settings, lost + silent + sum(map(len, overdue.values())), lost + max(0, with_leases - twice_max)):
+    missing_max = lost + silent + sum(map(len, overdue.values()))
+    newcomers_max = min(missing_max, len(state.arrivals))
+    if not _too_many(settings, missing_max, lost + max(0, with_leases - twice_max) - newcomers_max):
         return  # too few even for the smallest possible total, so skip the exact count
     known = lost + max(0, with_leases - sum(_count_lost_with_leases(state, name) for name in recent))
     missing = [(name, each) for name, some in overdue.items() for each in sorted(some) if each not in recent[name]]
     unheard = silent + len(missing)
+    known -= min(lost + unheard, departures.newcomers(state, list(recent)))  # one in place of each, at most
     if not _too_many(settings, lost + unheard, known):
         return
     missing += [(name, holder) for name, some in recent.items() for holder in some]
@@ -162,6 +201,7 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
         reason = sentences.fleet_brake_engaged(lost, known, unheard)
         if since_ms is None:  # otherwise `_note_missing` has recorded them
             state.fleet_missing = dict.fromkeys(missing)
+            _choose_held(state)
     else:
         reason = sentences.brake_engaged(lost, known, window_ms)
         if unheard:
@@ -197,12 +237,15 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     `returning`: the first holders are back. The others get the brake's window, however short the grace is.
     """
     counted = _counted(state, scope)
+    exited = [key for key in state.exits if scope in (FLEET, key[0])]
     for namespace in counted:
         state.expired_holders.pop(namespace.name, None)
     if scope == FLEET:
         state.fleet_missing.clear()
     else:
         state.brake_missing.pop(scope, None)
+    for key in exited:
+        departures.forget(state, key)
     grace_ms = max((each.cleanup.grace_ms_min for each in counted), default=0) if waits else 0
     if state.features.brake_time_limits:
         window_ms = max((each.brake.window_ms for each in counted), default=RETURN_MS_MAX) if returning else 0
@@ -220,11 +263,53 @@ def ends_ms(state: State, scope: str) -> int:
     return since_ms + max((each.brake_wait_ms_max for each in held if each.brake.enabled), default=0)
 
 
-def give_up(state: State, scope: str) -> None:
-    """Release a brake if it has reached its time limit."""
+def end_if_over(state: State, scope: str) -> None:
+    """Release a brake if it has reached its time limit, or if its holders have exited and are replaced."""
+    since_ms = _since_ms(state, scope)
+    if since_ms is None:
+        return
+    missing = len(state.fleet_missing if scope == FLEET else state.brake_missing[scope])
     if 0 < ends_ms(state, scope) <= state.clock_ms:
-        missing = state.fleet_missing if scope == FLEET else state.brake_missing[scope]
-        release(state, scope, sentences.brake_timed_out(len(missing)), waits=False)
+        release(state, scope, sentences.brake_timed_out(missing), waits=False)
+    elif 0 < missing <= len(state.exits) and missing < AWAITED_MAX:
+        losses = departures.losses(state, scope)
+        if state.clock_ms < losses.checked_ms + REPLACED_CHECK_MS:
+            return
+        is_over = _are_replaced(state, scope, since_ms, missing)
+        replaced_ms = state.clock_ms if is_over else losses.replaced_ms
+        state.losses.put(scope, replace(losses, checked_ms=state.clock_ms, replaced_ms=replaced_ms))
+        if is_over:
+            release(state, scope, sentences.holders_replaced(missing), returning=True)
+
+
+def _are_replaced(state: State, scope: str, since_ms: int, missing: int) -> bool:
+    """Whether all missing holders have exited, and about as many renew as before.
+
+    In a rolling deployment the known holders include replacements. So one for each missing holder is enough, too.
+    """
+    if not all(departures.has_exited(state, key) for key in _missing(state, scope)):
+        return False
+    if scope == FLEET:
+        assert state.fleet is not None, "it is engaged"
+        known, names = (
+            state.fleet.known_holders,
+            [each.name for each in state.namespaces.values() if each.brake.enabled],
+        )
+    else:
+        known, names = state.namespaces[scope].brake_known_holders, [scope]
+    needed = min(missing, ceil(REPLACED_SHARE * known))
+    renewing = (holder for name in names for holder in departures.renewing(state, name, since_ms))
+    return len(list(islice(renewing, needed))) == needed
+
+
+def _missing(state: State, scope: str) -> Iterable[HolderKey]:
+    return state.fleet_missing if scope == FLEET else ((scope, each) for each in state.brake_missing.get(scope, ()))
+
+
+def count_missing(state: State, scope: str) -> Missing:
+    missing = len(state.fleet_missing if scope == FLEET else state.brake_missing.get(scope, ()))
+    exited = sum(departures.has_exited(state, key) for key in _missing(state, scope)) if state.exits.rows else 0
+    return Missing(missing - exited, exited)
 
 
 def forget_namespace(state: State, name: str) -> None:
@@ -236,6 +321,7 @@ def forget_namespace(state: State, name: str) -> None:
     state.lost_with_leases.pop(name, None)
     state.renewed_leases.pop(name, None)
     state.fleet_missing = {key: None for key in state.fleet_missing if key[0] != name}
+    departures.forget_namespace(state, name)
 
 
 def _too_many(settings: BrakeSettings | FleetSettings, missing: int, known: int) -> bool:
@@ -285,12 +371,14 @@ def note_return(state: State, namespace_name: str, holder: str) -> None:
     if state.fleet_missing:
         state.fleet_missing.pop((namespace_name, holder), None)
     missing = state.brake_missing.get(namespace_name)
+    if state.exits.rows:
+        state.exits.discard((namespace_name, holder))
     if missing is None or holder not in missing:
         return
     del missing[holder]
     namespace = state.namespaces[namespace_name]
     known = namespace.brake_known_holders
-    if not _too_many(namespace.brake, len(missing), known):
+    if not (_too_many(namespace.brake, len(missing), known) if known else missing):
         release(state, namespace_name, sentences.holders_returned(len(missing), known), returning=True)
 
 
@@ -300,11 +388,13 @@ def _forget_old(state: State, namespace: Namespace) -> None:
     oldest_ms = state.clock_ms - namespace.brake.window_ms
     for holder in list(takewhile(lambda each: recent[each] <= oldest_ms, recent)):
         del recent[holder]
+        departures.forget(state, (namespace.name, holder))
 
 
 # -- The fleet's brake -------------------------------------------------------------------------------------------------
 # It detects what a namespace's brake cannot: a few losses in each of many namespaces, and holders that are silent but
-# have lost nothing yet because their TTLs are long. It holds back every namespace whose brake is enabled.
+# have lost nothing yet because their TTLs are long. It holds back the namespaces that lost holders, if their
+# own brake is enabled.
 #
 # - It is evaluated at each expiry and at the end of each grace, and so before any claim of that orphan.
 # - A namespace whose own brake is disabled does not count. Nor does one whose brake is engaged: it is held already.
@@ -337,10 +427,42 @@ def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
 
 def fleet_holds(state: State, namespace: Namespace) -> bool:
     """Whether the fleet's brake holds those orphans of the namespace for which `concerns` is true."""
-    fleet = state.fleet
-    if fleet is None or not namespace.brake.enabled:
+    if not _fleet_is_on(state) or not namespace.brake.enabled:
         return False
-    return fleet.engaged or fleet.cleanups_not_before_ms > state.clock_ms
+    return not state.features.departures or departures.losses(state, namespace.name).is_held
+
+
+def _fleet_is_on(state: State) -> bool:
+    return state.fleet is not None and (state.fleet.engaged or state.fleet.cleanups_not_before_ms > state.clock_ms)
+
+
+def _choose_held(state: State) -> None:
+    """Call it as the fleet's brake engages. With TTLs of different sizes, the first losses of a cut are long past."""
+    if not state.features.departures:
+        return
+    lost, oldest_ms = {name for name, _ in state.fleet_missing}, max(0, state.clock_ms - HEARTBEAT_TTL_MS_MAX)
+    for each in state.namespaces.values():
+        losses = departures.losses(state, each.name)
+        is_held = each.name in lost or losses.silent_ms > oldest_ms or (losses.is_held and _fleet_is_on(state))
+        _set_held(state, each.name, is_held=is_held or each.brake_engaged)
+
+
+def _set_held(state: State, name: str, *, is_held: bool) -> None:
+    if (losses := departures.losses(state, name)).is_held != is_held:
+        state.losses.put(name, replace(losses, is_held=is_held))
+
+
+def end_fleet_wait(state: State, name: str) -> None:
+    """An operator has released a namespace's brake. That also ends its wait after a release of the fleet's."""
+    if _since_ms(state, FLEET) is None:
+        _set_held(state, name, is_held=False)
+
+
+def assume_losses(state: State) -> None:
+    """Older feature levels did not record which namespaces lost holders."""
+    for name in state.namespaces:
+        if _fleet_is_on(state) or state.expired_holders.get(name):
+            state.losses.put(name, replace(departures.losses(state, name), silent_ms=state.clock_ms, is_held=True))
 
 
 def judge_fleet(state: State, *, alarmed: bool) -> None:
@@ -350,7 +472,7 @@ def judge_fleet(state: State, *, alarmed: bool) -> None:
         return
     if alarmed and state.expired_holders:
         _engage_if_needed(state, FLEET, fleet.settings, FLEET_ANEW_MS)
-    give_up(state, FLEET)
+    end_if_over(state, FLEET)
     if state.fleet is not fleet or not fleet.engaged or state.clock_ms < fleet.checked_ms + FLEET_CHECK_MS:
         return
     missing, silent, known = len(state.fleet_missing), _silent(state), fleet.known_holders

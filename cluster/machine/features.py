@@ -206,6 +206,11 @@ class Features:
 
     session_streams = Since(10)
     """A node renews a session whose heartbeats are overdue while its stream is open: see `overdue`."""
+    departures = Since(10)
+    """The brakes tell exited holders from silent ones, and know newcomers: see `departures`.
+
+    The fleet's brake holds only namespaces that lost holders.
+    """
     lease_kinds = Since(10)
     """A lease records its kind: see `kinds`. A ticket that is released on somebody's behalf ends at once."""
     ticket_admissions = Since(10)

@@ -104,6 +104,8 @@ FORMS = (
     Form(21, 1, op.RenewSessions, "session_ids"),
     Form(96, 7, op.RenewSessions, "caller"),
     Form(26, 10, op.RenewSessions, "by_stream"),
+    Form(34, 10, op.RenewSessions, "stream_id"),
+    Form(35, 10, op.NoteStreamClosed, "heard_ms"),
     Form(22, 1, op.CloseSession, "session_id"),
     Form(23, 7, op.CloseSession, "session_id", on_behalf=True),
     Form(25, 9, op.CloseSession, "actor", on_behalf=True),

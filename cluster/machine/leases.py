@@ -21,6 +21,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import (
     brakes,
     comebacks,
+    departures,
     endings,
     keeps,
     kinds,
@@ -386,7 +387,7 @@ def end(
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
         comebacks.note_absence(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
     if reason in EXPIRY and not brakes.is_timer(state, lease):
-        brakes.note_expiry(state, lease.namespace, lease.holder)
+        brakes.note_expiry(state, lease)
 
 
 def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING) -> None:
@@ -545,6 +546,8 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
             remaining.append(overdue.renew(state, session))
         else:
             remaining.append(renew_session(state, session, caller).ttl_ms)
+            if operation.stream_id:
+                departures.note_attached(state, session, operation.stream_id)
     return SessionsRenewed(tuple(remaining), tuple(refusals))
 
 
@@ -572,6 +575,7 @@ def end_session(state: State, session: Session, reason: EndReason, relied_until_
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)
         lockouts.note_session_end(state, session, heard_ms)
+        departures.note_session_end(state, session, heard_ms)
     else:
         retire_session(state, ended)
     state.emit(
@@ -586,6 +590,7 @@ def end_session(state: State, session: Session, reason: EndReason, relied_until_
 def retire_session(state: State, ended: EndedSession) -> None:
     """Keep only the record of an ended session that has no lease left."""
     state.draining.discard(ended.id)
+    state.streams.discard(ended.id)
     state.lockouts.discard(lockouts.session_key(ended.id))
     state.ended_sessions.keep(ended.id, ended, state.bounds.ended_sessions_max)
 

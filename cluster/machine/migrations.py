@@ -77,4 +77,5 @@ _STEPS = (
     (Features.remembered_keeps, _remember_keeps),
     (Features.stores, stores.note_earlier_uses),
     (Features.restored_steps, cleanups.mark_restored),
+    (Features.departures, brakes.assume_losses),
 )

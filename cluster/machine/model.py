@@ -300,6 +300,41 @@ class Overdue(Record, frozen=True):
     """When its holder last renewed it."""
 
 
+class SessionStream(Record, frozen=True):
+    """The latest stream of a session. Feature level 10."""
+
+    id: str
+    """The session's."""
+    stream_id: str
+    heard_ms: int = 0
+    """When the holder had last renewed the session, as the stream closed or the session ended."""
+    is_closed: bool = False
+
+
+class Arrival(Record, frozen=True):
+    """When a holder first renewed, or said that it will. Feature level 10."""
+
+    namespace: str
+    holder: str
+    at_ms: int
+
+
+class Losses(Record, frozen=True):
+    """What the brakes remember of a namespace's missing holders, or without a name of the fleet's. Feature level 10."""
+
+    scope: str
+    silent_ms: int = 0
+    """When a holder last went missing without having exited; 0: never."""
+    newcomers_after_ms: int = 0
+    """Holders that arrived after this may be replacements of the silent ones."""
+    is_held: bool = False
+    """The fleet's brake holds this namespace while it is engaged, and just after."""
+    checked_ms: int = 0
+    """When the engaged brake last looked for replacements."""
+    replaced_ms: int = 0
+    """When it last ended because of them; 0: never."""
+
+
 class EndedSession(Record, frozen=True):
     FIELDS_ALWAYS: ClassVar[int] = 6
 

@@ -213,4 +213,5 @@ def resume(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
         )
     if braked:
         brakes.release(state, changed.name, sentences.brake_approved(operation.actor, operation.reason))
+        brakes.end_fleet_wait(state, changed.name)
     return Acknowledged(changed.revision)

@@ -262,6 +262,19 @@ class RenewSessions(Entry, frozen=True):
     caller: Caller | None = None
     by_stream: bool = False
     """It is no heartbeat: a node sends it because the holder's stream is open."""
+    stream_id: str = ""
+    """The heartbeat opens this stream, which is the session's latest from now on."""
+
+
+class NoteStreamClosed(Entry, frozen=True):
+    """The client's side closed a session's stream before a heartbeat was overdue. Unknown ids are ignored."""
+
+    entered_ms: int
+    namespace: str
+    session_id: str
+    stream_id: str
+    heard_ms: int
+    """When the session was last renewed, as the node saw it."""
 
 
 class CloseSession(Entry, frozen=True):
@@ -548,6 +561,7 @@ NamespaceOperation = (
     | ReleaseHolder
     | OpenSession
     | RenewSessions
+    | NoteStreamClosed
     | CloseSession
     | NoteRefusal
     | OfResource

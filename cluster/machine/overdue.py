@@ -34,7 +34,7 @@ def renew(state: State, session: Session) -> int:
         return max(0, session.deadline_ms - state.clock_ms)
     if session.id not in state.overdue:
         state.overdue.put(session.id, Overdue(session.id, session.namespace, session.holder, state.heard_ms(session)))
-        brakes.note_silence(state, session.namespace, session.holder)
+        brakes.note_silence(state, session)
     deadline_ms = min(state.clock_ms + session.ttl_ms, _latest_deadline_ms(state, session))
     state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
     return max(0, deadline_ms - state.clock_ms)

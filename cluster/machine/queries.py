@@ -15,6 +15,7 @@ from typing import Generic, NamedTuple, TypeVar
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cluster.machine import (
     brakes,
+    departures,
     expectations,
     features,
     keeps,
@@ -430,6 +431,13 @@ class Queries:
         """How many holders the engaged brake of the fleet waits for."""
         return len(self._state.fleet_missing)
 
+    def missing_holders(self, namespace: str = brakes.FLEET) -> brakes.Missing:
+        """Whom a namespace's engaged brake waits for, or without a name the fleet's. It reads each of them."""
+        return brakes.count_missing(self._state, namespace)
+
+    def fleet_brake_holds(self, namespace: Namespace) -> bool:
+        return brakes.fleet_holds(self._state, namespace)
+
     @property
     def holders(self) -> int:
         """How many holders have leases, over all namespaces."""
@@ -557,6 +565,14 @@ class Queries:
         """See `overdue.due_in_ms`. None if there is no such session, or not any more."""
         session = self._state.sessions.get(session_id)
         return None if session is None else overdue.due_in_ms(self._state, session, clock_ms)
+
+    def stream_close_is_news(self, session_id: str, stream_id: str) -> bool:
+        return departures.close_is_news(self._state, session_id, stream_id)
+
+    def session_heard_ms(self, session_id: str) -> int | None:
+        """When its holder last renewed it. None if there is no such session."""
+        session = self._state.sessions.get(session_id)
+        return None if session is None else self._state.heard_ms(session)
 
     def sessions(
         self,

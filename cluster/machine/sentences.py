@@ -211,6 +211,14 @@ def fleet_returned(missing: int, known: int, silent: int) -> Sentence:
     return Sentence(f"{holders_returned(missing, known)}, {silent} not heard")
 
 
+def holders_replaced(missing: int) -> Sentence:
+    return Sentence(f"{missing} holders have exited, and others renew in their place")
+
+
+def brake_engaged_again() -> Sentence:
+    return Sentence("a holder was silent while others exited and were replaced")
+
+
 def brake_timed_out(missing: int) -> Sentence:
     return Sentence(f"{missing} holders did not come back within its limit")
 

@@ -39,6 +39,7 @@ from garbagetruck.cluster.machine.model import (
     TOKEN_LIMIT,
     UNRENEWED,
     AnswerKind,
+    Arrival,
     Bounds,
     Breaker,
     Chronicle,
@@ -59,6 +60,7 @@ from garbagetruck.cluster.machine.model import (
     LateAttempt,
     Lease,
     Lockout,
+    Losses,
     Marked,
     MemberRecord,
     Namespace,
@@ -73,6 +75,7 @@ from garbagetruck.cluster.machine.model import (
     Retiming,
     Revival,
     Session,
+    SessionStream,
     TimeNote,
     Tombstone,
 )
@@ -245,6 +248,8 @@ class OverdueTable(Table[str, Overdue]):
 IDLE_RENEWERS_MAX = 10_000
 """Holders without a renewed lease that a namespace remembers as renewing, plus one for each other. At the limit, the
 older ones are forgotten until they renew again."""
+ARRIVALS_MAX = 10_000
+"""At the limit, the oldest is forgotten, and is no newcomer for the brakes any more."""
 
 
 class State:
@@ -343,6 +348,12 @@ class State:
         self.timer_renewers = Table(digest, 101, Marked, _resource_key)
         """Those of `renewers` that have made a heartbeat of a timer."""
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
+        self.streams = Table(digest, 105, SessionStream, _id)
+        self.exits = Table(digest, 106, Marked, _resource_key)
+        """The missing holders that have exited: see `departures`."""
+        self.losses = Table(digest, 107, Losses, lambda each: each.scope)
+        self.arrivals = Table(digest, 112, Arrival, lambda each: (each.namespace, each.holder))
+        """The latest of `renewers`, in order of time."""
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -504,6 +515,9 @@ class State:
                 del known[each]
                 self.timer_renewers.discard((namespace, each))
         known[holder] = None
+        if self.features.departures:
+            self.arrivals.discard((namespace, holder))
+            self.arrivals.keep((namespace, holder), Arrival(namespace, holder, self.clock_ms), ARRIVALS_MAX)
         if holder in self.renewed_leases[namespace]:
             self.renewers_with_leases[namespace] += 1
 

@@ -51,7 +51,7 @@ def sweep(state: State) -> bool:
     for namespace in sorted(touched):
         brakes.judge(state, namespace)
     for namespace in list(state.brake_missing):
-        brakes.give_up(state, namespace)
+        brakes.end_if_over(state, namespace)
     brakes.judge_fleet(state, alarmed=bool(touched) or fell_due)
     if state.stories_ms_max:
         _forget_old(state)

@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine.operations import (
     KeepTarget,
     Mutation,
     NoteRefusal,
+    NoteStreamClosed,
     OnCluster,
     OnResource,
     OpenSession,
@@ -158,6 +159,13 @@ def _check_opening(operation: OpenSession, bounds: Bounds) -> None:
 
 def _check_heartbeat(operation: RenewSessions, _: Bounds) -> None:
     _ids("session_ids", operation.session_ids)
+    if operation.stream_id:
+        _ids("stream_id", (operation.stream_id,))
+
+
+def _check_stream_closed(operation: NoteStreamClosed, _: Bounds) -> None:
+    _ids("session_id", (operation.session_id,))
+    _ids("stream_id", (operation.stream_id,))
 
 
 def _check_closing(operation: CloseSession, _: Bounds) -> None:
@@ -295,6 +303,7 @@ _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
     ReleaseHolder: _check_holder_release,
     OpenSession: _check_opening,
     RenewSessions: _check_heartbeat,
+    NoteStreamClosed: _check_stream_closed,
     CloseSession: _check_closing,
     NoteRefusal: _check_refusal,
 }

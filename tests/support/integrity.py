@@ -220,6 +220,11 @@ def check_bounds(state: State) -> None:
         assert state.namespaces[name].brake_engaged
     engaged = {each.name for each in state.namespaces.values() if each.brake_engaged}
     assert engaged == set(state.brake_missing)
+    counted = {
+        (name, each) for some in (state.expired_holders, state.brake_missing) for name in some for each in some[name]
+    }
+    assert set(state.exits) <= {*counted, *state.fleet_missing}, "an exit outlives the brakes' memory of its holder"
+    assert set(state.streams) <= {*state.sessions, *state.draining}, "a stream outlives its session"
 
 
 def _check_sets(index, pairs, lowest):

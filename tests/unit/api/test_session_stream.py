@@ -5,10 +5,11 @@ import asyncio
 import grpc
 import pytest
 
-from garbagetruck.cluster.api import session_stream
+from garbagetruck.cluster.api import session_stream, stream_closes
 from garbagetruck.cluster.api.call import ApiLimits
+from garbagetruck.cluster.api.server import OPTIONS
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine.operations import NoteRefusal
+from garbagetruck.cluster.machine.operations import NoteRefusal, NoteStreamClosed
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, file, grant
 from tests.unit.api.stand import closed, stand
@@ -17,10 +18,10 @@ TTL_MS = 200
 GRANTS = grant("app", "client", cleanups=["*"]) + grant("other", "client")
 
 
-async def attached(api, name=""):
+async def attached(api, name="", ttl_ms=TTL_MS):
     """A session with a lease, and its open stream."""
     caller = Caller(api.channel, name)
-    session = (await caller("OpenSession", holder="app", ttl_ms=TTL_MS)).session.id
+    session = (await caller("OpenSession", holder="app", ttl_ms=ttl_ms)).session.id
     await caller.acquire(session, holder="app", session_id=session, cleanup=file(session))
     stream = caller.start("AttachSession", session_id=session)
     assert await stream.read() is not grpc.aio.EOF
@@ -111,3 +112,57 @@ async def test_stream_does_not_delay_a_stop(api):
     _, _stream = await attached(api)
     async with asyncio.timeout(10):
         await api.server.leave(grace_s=60)
+
+
+# -- Closes ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def settle(monkeypatch):
+    monkeypatch.setattr(stream_closes, "SETTLE_S_MAX", 0.2)
+
+
+async def close(api, stream):
+    stream.cancel()
+    await eventually(lambda: not api.backend.session_streams, period_s=0.001)
+
+
+async def reports(api):
+    await eventually(lambda: not api.backend.stream_closes)
+    return sum(isinstance(each, NoteStreamClosed) for each in api.gateway.submitted)
+
+
+async def test_close_is_reported_once_there_is_a_leader(api, settle):
+    _, stream = await attached(api, ttl_ms=60_000)
+    api.gateway.failure, reads = NoLeader("none"), len(api.gateway.reads)
+    await close(api, stream)
+    await eventually(lambda: len(api.gateway.reads) >= reads + 2)
+    api.gateway.failure = None
+    assert await reports(api) == 1
+
+
+@pytest.mark.parametrize("then", ["CloseSession", "RenewSession", "AttachSession"])
+async def test_close_of_a_running_program_costs_no_entry(api, then):
+    session, stream = await attached(api, ttl_ms=60_000)
+    await close(api, stream)
+    call = Caller(api.channel).start(then, session_id=session)
+    await (call.read() if then == "AttachSession" else call)
+    assert await reports(api) == 0
+
+
+async def test_i1_close_after_a_long_silence_may_be_a_timeout(api, settle, monkeypatch):
+    """Cluster time stands still here, as in an outage."""
+    assert stream_closes.SILENCE_S_MAX * 1_000 < min(each for key, each in OPTIONS.items() if "timeout" in key)
+    monkeypatch.setattr(stream_closes, "SILENCE_S_MAX", 0.05)
+    monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.06)
+    _, stream = await attached(api, ttl_ms=3_600_000)
+    await stream.read()
+    await close(api, stream)
+    assert await reports(api) == 0
+
+
+async def test_i1_streams_that_the_node_ends_are_no_exits(api, settle):
+    _, _stream = await attached(api, ttl_ms=60_000)
+    await api.server.stop(grace_s=0)
+    await eventually(lambda: not api.backend.session_streams)
+    assert await reports(api) == 0

@@ -38,6 +38,7 @@ from garbagetruck.cluster.machine.operations import (
     NameIncarnation,
     NoteDigest,
     NoteRefusal,
+    NoteStreamClosed,
     OpenBreaker,
     OpenSession,
     Operation,
@@ -98,6 +99,7 @@ WEIGHTS = {
     "open_session": 4,
     "renew": 10,
     "renew_sessions": 4,
+    "note_stream_closed": 2,
     "release": 5,
     "release_holder": 1,
     "close_session": 1,
@@ -309,7 +311,15 @@ class Walker:
     def renew_sessions(self) -> Operation:
         first, namespace, _ = self.some_session()
         by_stream = self.replicas.leader.features.session_streams and self.rng.random() < 0.5
-        return RenewSessions(self.at_ms, namespace, (first, self.some_session()[0]), by_stream=by_stream)
+        stream_id = self.rng.choice(("", "stream")) if self.replicas.leader.features.departures else ""
+        return RenewSessions(self.at_ms, namespace, (first, self.some_session()[0]), None, by_stream, stream_id)
+
+    def note_stream_closed(self) -> Operation:
+        if not self.replicas.leader.features.departures:
+            return self.renew_sessions()
+        session_id, namespace, _ = self.some_session()
+        heard_ms = self.replicas.leader.session_heard_ms(session_id) or 0
+        return NoteStreamClosed(self.at_ms, namespace, session_id, "stream", heard_ms)
 
     def close_session(self) -> Operation:
         session_id, namespace, _ = self.some_session()

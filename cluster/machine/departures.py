@@ -1,0 +1,156 @@
+"""What the brakes know of missing holders: whether they exited or went silent, and who came in their place.
+
+A holder has *exited* if each lease that it lost was in a session whose stream was closed from the client's side, before
+a heartbeat was overdue. `api/session_stream.py` judges the close. Any other missing holder is *silent*: it may be cut
+off and still at work.
+
+Invariants:
+- What is not recorded counts as silent.
+- A close counts only for the session's latest stream, and only until the session is renewed again.
+- Nothing here engages or releases a brake.
+"""
+
+from collections.abc import Iterator
+from itertools import takewhile
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine.model import HolderKey, Lease, Losses, Marked, Session, SessionStream
+from garbagetruck.cluster.machine.operations import NoteStreamClosed
+from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.state import State
+
+ROLLOUT_MS = 600_000
+"""A holder that arrived at most this long before another was last heard may be its replacement."""
+
+# -- Streams -----------------------------------------------------------------------------------------------------------
+
+
+def note_attached(state: State, session: Session, stream_id: str) -> None:
+    state.streams.put(session.id, SessionStream(session.id, stream_id))
+
+
+def close_is_news(state: State, session_id: str, stream_id: str) -> bool:
+    """Whether the close of this stream would say something that the brakes need."""
+    stream = state.streams.get(session_id)
+    if stream is None or stream.stream_id != stream_id or stream.is_closed:
+        return False
+    return session_id in state.sessions and session_id in state.leases_by_session and session_id not in state.overdue
+
+
+def note_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
+    """Record the close, unless a renewal or another stream has overtaken it."""
+    if close_is_news(state, operation.session_id, operation.stream_id):
+        session = state.sessions[operation.session_id]
+        if (session.namespace, state.heard_ms(session)) == (operation.namespace, operation.heard_ms):
+            closed = SessionStream(session.id, operation.stream_id, operation.heard_ms, is_closed=True)
+            state.streams.put(session.id, closed)
+    return Acknowledged()
+
+
+def _is_closed(state: State, session: Session) -> bool:
+    """Every renewal moves the deadline, also one by a stream or by a restore."""
+    stream = state.streams.get(session.id)
+    return stream is not None and stream.is_closed and stream.heard_ms + session.ttl_ms == session.deadline_ms
+
+
+def note_session_end(state: State, session: Session, heard_ms: int) -> None:
+    """Keep the verdict on its stream until its leases are swept."""
+    if (stream := state.streams.get(session.id)) is not None:
+        state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=_is_closed(state, session)))
+
+
+# -- Missing holders ---------------------------------------------------------------------------------------------------
+
+
+def note_loss(state: State, lease: Lease) -> int | None:
+    """Record an expiry before the brakes count it. Return when its holder was last heard, or None if it has exited."""
+    key, stream = (lease.namespace, lease.holder), state.streams.get(lease.session_id)
+    if stream is not None and stream.is_closed:
+        if not _is_missing(state, key):
+            state.exits.put(key, Marked(*key))
+        return None
+    ended_ms = state.draining[lease.session_id].ended_ms if lease.session_id else lease.deadline_ms
+    heard_ms = ended_ms - lease.ttl_ms if stream is None else stream.heard_ms
+    note_silence(state, key, heard_ms, has_stream=stream is not None)
+    return heard_ms
+
+
+def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: bool) -> None:
+    """Record that a holder is silent, and from when on a newcomer may be its replacement.
+
+    Without a stream, a rolling deployment that kills looks the same. So only those count that came after the silence.
+    """
+    state.exits.discard(key)
+    name, after_ms = key[0], heard_ms
+    if has_stream:
+        after_ms = max(state.arrivals[key].at_ms if key in state.arrivals else 0, heard_ms - ROLLOUT_MS)
+    old = losses(state, name)
+    if _is_recent(state, old):
+        after_ms = max(min(after_ms, old.newcomers_after_ms), heard_ms - ROLLOUT_MS)
+    if (old.silent_ms, old.newcomers_after_ms) != (state.clock_ms, after_ms):
+        state.losses.put(name, replace(old, silent_ms=state.clock_ms, newcomers_after_ms=after_ms))
+
+
+def losses(state: State, scope: str) -> Losses:
+    return state.losses.get(scope) or Losses(scope)
+
+
+def _is_recent(state: State, known: Losses) -> bool:
+    window_ms = state.namespaces[known.scope].brake.window_ms
+    return known.silent_ms > max(0, state.clock_ms - window_ms)
+
+
+def _is_missing(state: State, key: HolderKey) -> bool:
+    name, holder = key
+    is_recent = holder in state.expired_holders.get(name, ())
+    return is_recent or holder in state.brake_missing.get(name, ()) or key in state.fleet_missing
+
+
+def has_exited(state: State, key: HolderKey) -> bool:
+    return key in state.exits.rows and key[1] not in state.overdue.holders.get(key[0], ())
+
+
+def forget(state: State, key: HolderKey) -> None:
+    """Forget a holder's exit, unless a brake still counts it."""
+    if key in state.exits.rows and not _is_missing(state, key):
+        state.exits.pop(key)
+
+
+def forget_namespace(state: State, name: str) -> None:
+    state.losses.discard(name)
+    for key in [key for key in state.exits if key[0] == name]:
+        state.exits.pop(key)
+    for key in [key for key in state.arrivals if key[0] == name]:
+        state.arrivals.pop(key)
+
+
+# -- Replacements ------------------------------------------------------------------------------------------------------
+
+
+def newcomers(state: State, names: list[str]) -> int:
+    """How many holders with leases may have come in place of silent ones, in these namespaces."""
+    silent = (losses(state, name) for name in names)
+    after_ms = {
+        each.scope: each.newcomers_after_ms
+        for each in silent
+        if _is_recent(state, each) or each.scope in state.overdue.holders
+    }
+    first_ms = min(after_ms.values(), default=state.clock_ms)
+    return sum(
+        each.at_ms > after_ms.get(each.namespace, state.clock_ms)
+        and each.holder in state.renewed_leases[each.namespace]
+        and each.holder not in state.expired_holders.get(each.namespace, ())
+        and each.holder not in state.overdue.holders.get(each.namespace, ())
+        for each in takewhile(lambda each: each.at_ms > first_ms, reversed(state.arrivals.rows.values()))
+    )
+
+
+def renewing(state: State, name: str, since_ms: int) -> Iterator[str]:
+    """The holders, each once, that have renewed a session after `since_ms` and still do. It need not have leases."""
+    seen: set[str] = set()
+    for _, session in state.sessions.at_each(state.session_tokens.after(name, 0)):
+        is_heard = state.heard_ms(session) > max(since_ms, state.clock_ms - session.ttl_ms // 2)
+        if is_heard and session.holder not in seen and not _is_closed(state, session):
+            seen.add(session.holder)
+            yield session.holder

@@ -1,0 +1,300 @@
+"""Replacements end a brake for holders that have exited, and never cost silent holders their things."""
+
+import pytest
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine.model import EventType
+from garbagetruck.cluster.machine.operations import NoteStreamClosed, ResumeCleanups
+from tests.support import integrity
+from tests.support.machine_driver import file
+from tests.unit.machine.fleets import BEAT_MS, BRAKE, TTL_MS, Fleet
+
+MINUTE_MS = 60_000
+STREAM_OUTLASTS_CUT_MS = 27_000
+
+
+class Pods(Fleet):
+    """Services with streams, under the default brakes. Those in `running` renew."""
+
+    def __init__(self, count, *, namespaces=1, grace_ms=2_000, **more):
+        self.running, self.cut_at_ms = set(), {}
+        super().__init__(0, namespaces=namespaces, grace_ms=grace_ms, **more)
+        self.set_brake()
+        self.start(*range(count))
+
+    def start(self, *numbers, has_stream=True, **how):
+        for number in numbers:
+            self.log.advance(10)
+            self.join(number, **how)
+            self.running.add(number)
+            if has_stream:
+                self.attach(number)
+
+    def attach(self, number, stream_id="first"):
+        self.log.namespace, session = self.sessions[number]
+        self.log.one(replace(self.log.heartbeat(session), stream_id=stream_id))
+
+    def closing(self, number):
+        namespace, session = self.sessions[number]
+        return NoteStreamClosed(self.log.at_ms, namespace, session, "first", self.log.machine.session_heard_ms(session))
+
+    def kill(self, *numbers):
+        for number in numbers:
+            self.running.remove(number)
+            self.log.one(self.closing(number))
+
+    def cut(self, *numbers):
+        self.running -= set(numbers)
+        self.cut_at_ms |= dict.fromkeys(numbers, self.log.at_ms)
+
+    def run(self, span_ms):
+        for _ in range(0, span_ms, BEAT_MS):
+            self.live(BEAT_MS, *self.running)
+            for number, at_ms in self.cut_at_ms.items():
+                if self.log.at_ms < at_ms + STREAM_OUTLASTS_CUT_MS:
+                    self.log.namespace, session = self.sessions[number]
+                    self.log.one(self.log.streaming(session))
+
+    def replace(self, count, when, *, killed=(), cut=(), **how):
+        new = range(100, 100 + count)
+        self.run(2 * BEAT_MS)
+        if when == "before":
+            self.start(*new, **how)
+        self.kill(*killed)
+        self.cut(*cut)
+        if when != "before":
+            self.run(BEAT_MS if when == "just after" else 3 * MINUTE_MS)
+            self.start(*new, **how)
+        self.run(2 * MINUTE_MS)
+        integrity.check(self.log.machine)
+
+    def is_braked(self):
+        return bool(self.log.machine.summary().braked) or self.seen().engaged
+
+
+def things(numbers):
+    return {f"r{number}" for number in numbers}
+
+
+whenever = pytest.mark.parametrize("when", ["before", "just after", "minutes later"])
+every_fleet = pytest.mark.parametrize(("count", "namespaces"), [(3, 1), (10, 1), (10, 2), (10, 10)])
+
+
+@whenever
+@every_fleet
+@pytest.mark.parametrize("has_lease", [True, False])
+def test_i4_things_of_killed_pods_go_once_they_are_replaced(count, namespaces, when, has_lease):
+    pods = Pods(count, namespaces=namespaces)
+    pods.replace(count, when, killed=range(count), has_lease=has_lease)
+    assert pods.ready() == things(range(count))
+    assert not pods.is_braked()
+
+
+@whenever
+@every_fleet
+def test_i1_replaced_pods_that_are_cut_off_lose_nothing(count, namespaces, when):
+    pods = Pods(count, namespaces=namespaces)
+    pods.replace(count, when, cut=range(count))
+    assert not pods.ready()
+
+
+@whenever
+@every_fleet
+def test_i1_one_cut_off_pod_among_killed_ones_loses_nothing(count, namespaces, when):
+    pods = Pods(count, namespaces=namespaces)
+    pods.replace(count, when, killed=range(1, count), cut=[0])
+    assert "r0" not in pods.ready()
+
+
+@pytest.mark.parametrize(("when", "is_braked"), [("before", False), ("just after", True)])
+def test_holders_without_streams_are_replaced_only_by_later_ones(when, is_braked):
+    pods = Pods(0)
+    pods.start(*range(3), has_stream=False)
+    pods.running.clear()
+    pods.log.advance(BEAT_MS + 1_000)
+    pods.start(100, 101, 102)
+    pods.beat(*range(3) if when == "before" else ())
+    pods.run(MINUTE_MS)
+    assert pods.is_braked() is is_braked
+
+
+def test_half_of_a_settled_fleet_engages_no_brake():
+    pods = Pods(6)
+    pods.run(11 * MINUTE_MS)
+    pods.replace(0, "before", cut=range(3))
+    assert pods.ready() == things(range(3))
+
+
+@pytest.mark.parametrize(("newcomers", "ends"), [(0, False), (7, False), (8, True)])
+def test_about_as_many_must_renew_as_before(newcomers, ends):
+    pods = Pods(10)
+    pods.replace(newcomers, "minutes later", killed=range(10))
+    assert bool(pods.ready()) is ends
+    assert pods.log.machine.missing_holders("default") == (0, 0 if ends else 10)
+
+
+def test_killed_pods_with_long_ttls_replace_nobody():
+    pods = Pods(3)
+    pods.start(3, 4, 5, ttl_ms=10 * MINUTE_MS, has_lease=False)
+    pods.running -= {3, 4, 5}
+    pods.kill(0, 1, 2)
+    pods.run(2 * MINUTE_MS)
+    assert pods.is_braked()
+
+
+def test_missing_holders_are_counted_by_their_fate():
+    pods = Pods(10)
+    pods.replace(0, "before", killed=range(7), cut=range(7, 10))
+    assert pods.log.machine.missing_holders("default") == (3, 7)
+
+
+@pytest.mark.parametrize("namespaces", [1, 10])
+def test_i1_cut_off_holders_with_long_ttls_are_held_after_the_brake_has_ended(namespaces):
+    pods = Pods(10, namespaces=namespaces)
+    pods.start(20, 30, ttl_ms=10 * MINUTE_MS)
+    pods.running -= {20, 30}
+    pods.replace(10, "minutes later", killed=range(10))
+    assert pods.ready() == things(range(10))
+    pods.run(10 * MINUTE_MS)
+    pods.log.namespace = "default"
+    pods.log.session("service-20")
+    pods.run(2 * MINUTE_MS)
+    assert not pods.ready() & {"r30"}
+    pods.log.namespace = "default"
+    pods.log.session("service-30")
+    assert not pods.is_braked()
+
+
+def test_later_crash_is_cleaned_as_usual():
+    pods = Pods(3)
+    pods.replace(3, "minutes later", killed=range(3))
+    pods.cut(100)
+    pods.run(MINUTE_MS)
+    assert "r100" in pods.ready()
+
+
+# -- What is no exit ---------------------------------------------------------------------------------------------------
+
+
+def heartbeat_follows(pods):
+    pods.log.one(pods.closing(0))
+    pods.live(BEAT_MS, 0)
+
+
+def heartbeat_overtakes(pods):
+    late = pods.closing(0)
+    pods.live(BEAT_MS, 0)
+    pods.log.one(late)
+
+
+def new_stream_overtakes(pods):
+    pods.attach(0, "second")
+    pods.log.one(pods.closing(0))
+
+
+def heartbeat_was_overdue(pods):
+    pods.log.advance(TTL_MS // 2 + 100)
+    pods.log.one(pods.log.streaming(pods.sessions[0][1]))
+    pods.log.one(pods.closing(0))
+
+
+def other_session_is_silent(pods, ttl_ms=TTL_MS - 1_000):
+    pods.log.one(pods.closing(0))
+    pods.log.lease("other", "service-0", session=pods.log.session("service-0", ttl_ms).id, cleanup=file("other"))
+
+
+def other_session_is_silent_for_longer(pods):
+    other_session_is_silent(pods, 2 * TTL_MS)
+
+
+def lease_without_session_expires(pods):
+    pods.log.one(pods.closing(0))
+    pods.log.lease("other", "service-0", TTL_MS, cleanup=file("other"), renewed=True)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        heartbeat_follows,
+        heartbeat_overtakes,
+        new_stream_overtakes,
+        heartbeat_was_overdue,
+        other_session_is_silent,
+        other_session_is_silent_for_longer,
+        lease_without_session_expires,
+    ],
+)
+def test_i1_holder_stays_silent(case):
+    pods = Pods(3, grace_ms=MINUTE_MS)
+    pods.running.remove(0)
+    pods.kill(1, 2)
+    case(pods)
+    pods.replace(3, "minutes later")
+    assert pods.log.machine.missing_holders("default") == (1, 2)
+    assert not pods.ready()
+
+
+def test_exits_survive_snapshots():
+    pods = Pods(3)
+    pods.kill(0, 1, 2)
+    for _ in range(2):
+        pods.log.machine = integrity.restored(pods.log.machine)
+        pods.run(MINUTE_MS)
+    pods.replace(3, "just after")
+    assert pods.log.events(EventType.BRAKE_RELEASED)[0].detail.startswith("3 holders have exited")
+
+
+# -- Whom the fleet's brake holds --------------------------------------------------------------------------------------
+
+
+def spread(**more):
+    """Ten pods in ten namespaces, and a timer in the namespace `other` that expires after a minute."""
+    pods = Pods(10, namespaces=10, **more)
+    pods.log.settings("other", brake=BRAKE)
+    pods.log.namespace = "other"
+    pods.log.lease("timer", "planner", MINUTE_MS, cleanup=file("timer"))
+    return pods
+
+
+def test_namespace_that_lost_no_holder_is_not_held():
+    pods = spread()
+    pods.replace(0, "before", cut=range(10))
+    assert pods.seen().engaged
+    assert pods.ready() == {"timer"}
+
+
+@pytest.mark.parametrize("lost_after_ms", [TTL_MS, 50_000])
+def test_i1_namespace_is_held_from_its_first_loss(lost_after_ms):
+    pods = spread()
+    pods.log.lease("beating", "app", lost_after_ms, cleanup=file("beating"), renewed=True)
+    pods.replace(0, "before", cut=range(10))
+    assert not pods.ready()
+
+
+def test_i1_namespace_with_short_ttls_is_held_when_the_long_ones_expire():
+    pods = spread()
+    pods.log.lease("beating", "app", TTL_MS, cleanup=file("beating"), renewed=True, grace_ms=5 * MINUTE_MS)
+    pods.run(3 * MINUTE_MS)
+    pods.replace(0, "before", cut=range(10))
+    pods.run(MINUTE_MS)
+    assert not pods.ready()
+
+
+def test_upgrade_frees_nothing_that_the_fleet_holds():
+    pods = Pods(0, namespaces=10, level=9)
+    pods.start(*range(10), has_stream=False)
+    pods.live(2 * MINUTE_MS)
+    pods.log.upgrade()
+    assert pods.log.machine.features.departures
+    assert not pods.ready()
+
+
+def test_operator_also_ends_the_wait_after_the_fleets_brake():
+    pods = Pods(0, grace_ms=0)
+    for number, later_ms in enumerate([0, 500, 500, 2_000, 2_000]):
+        pods.start(number, ttl_ms=TTL_MS + later_ms, has_stream=False)
+    for span_ms in (TTL_MS + 100, 1_000, 2_000):  # the fleet's brake engages first, and ends when the other has
+        pods.log.advance(span_ms)
+    assert pods.seen().cleanups_not_before_ms > pods.log.at_ms
+    pods.log.one(ResumeCleanups(pods.log.at_ms, "default", "", "ann", "retired", release_brake=True))
+    assert pods.ready() == things(range(5))
