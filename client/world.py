@@ -20,6 +20,8 @@ from importlib import import_module
 
 from typing_extensions import override
 
+from garbagetruck.base.hosts import holder_host
+
 CLOCK_REALTIME_COARSE = 5
 """Linux's number for it."""
 COARSE_S_MAX = 0.05
@@ -84,13 +86,22 @@ def _real_time_s() -> float:
 @cache
 def user_at_host() -> str:
     """Return `user@host`, which stays the same from one process to the next."""
+    return f"{_user()}@{socket.gethostname()}"
+
+
+@cache
+def own_holder() -> str:
+    """Return `user@host` as a holder, which tells this host from others that are called `localhost`."""
+    return f"{_user()}@{holder_host()}"
+
+
+def _user() -> str:
     try:
-        user = import_module("pwd").getpwuid(os.getuid()).pw_name
+        return str(import_module("pwd").getpwuid(os.getuid()).pw_name)
     except (ImportError, AttributeError):  # Windows
-        user = getpass.getuser()
+        return getpass.getuser()
     except KeyError:
-        user = str(os.getuid())
-    return f"{user}@{socket.gethostname()}"
+        return str(os.getuid())
 
 
 def real_world() -> World:

@@ -20,6 +20,16 @@ def _only_the_leaf(shown, trusted):
 
 
 MUTANTS = {
+    "a-silent-holder-passes-for-exited": (
+        "cluster.machine.departures._is_closed",
+        lambda *_: True,
+        "unit/machine/test_departures.py::test_missing_holders_are_counted_by_their_fate",
+    ),
+    "replacements-keep-the-brake-off": (
+        "cluster.machine.departures.newcomers",
+        lambda *_: 0,
+        "unit/machine/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
+    ),
     "an-earlier-life-outlasts-a-restore": (
         "cluster.machine.leases._forget_earlier_lives",
         lambda *_: None,

@@ -47,7 +47,7 @@ from garbagetruck.client.records import (
     LeaseSummary,
 )
 from garbagetruck.client.records.translate import cleanups_of, milliseconds, record_of, records_of, write_cleanup
-from garbagetruck.client.world import user_at_host
+from garbagetruck.client.world import own_holder, user_at_host
 from garbagetruck.v1 import lease_pb2
 
 One = str | HeldLease
@@ -375,7 +375,7 @@ class Leases(ShortTracebacks):
         try:
             return await self.default_holder(timeout=timeout)
         except Unauthenticated:
-            return user_at_host()
+            return own_holder()
 
     async def _renew_one(self, lease_id: str, ttl: Duration, timeout: float | None) -> float:
         with self._held.noting_loss(lease_id), self._held.renewing(lambda: [lease_id], ttl):

@@ -28,7 +28,7 @@ from garbagetruck.client.errors import (
     Unavailable,
     invalid,
 )
-from garbagetruck.client.world import World, user_at_host
+from garbagetruck.client.world import World, own_holder
 from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 
 P = ParamSpec("P")
@@ -253,8 +253,8 @@ class Caller:
                 with suppress(FeatureNotBuilt):
                     who = await self._ask_first(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
                     allowed = who.grant.holders
-            names = [each[:-1] + user_at_host() for each in allowed if each.endswith("*")]
-            self._holder = next(iter(names or allowed), user_at_host())
+            names = [each[:-1] + own_holder() for each in allowed if each.endswith("*")]
+            self._holder = next(iter(names or allowed), own_holder())
         return self._holder
 
     async def _ask_first(

@@ -9,6 +9,7 @@ const { port } = require("node:worker_threads").workerData;
 const { methodOf, recordOf, requestOf } = require("./api");
 const { Connection, errorOf, finalError, retryDelayMs } = require("./connection");
 const { GarbageTruckError, isDenied, isLasting } = require("./error");
+const { holderHost } = require("./host");
 const { shared } = require("./sharing");
 const { quotedInAscii } = require("./text");
 
@@ -74,7 +75,7 @@ function userName() {
 /** `user@host`, or under a grant a name that it allows. */
 const defaultHolder = shared(async () => {
   if (holder) return holder;
-  const name = `${userName()}@${os.hostname()}`;
+  const name = `${userName()}@${holderHost()}`;
   try {
     const allowed = (hasCredentials && (await call("AccessService.WhoAmI", {})).message.grant?.holders) || [];
     holder = allowed.find((each) => each.endsWith("*"))?.slice(0, -1).concat(name) ?? allowed[0] ?? name;
@@ -86,7 +87,7 @@ const defaultHolder = shared(async () => {
 
 /** All processes of a host share it, so that the crash of one service does not look like a fleet that is cut off. */
 async function temporaryHolder() {
-  return (await defaultHolder()).replace(`${userName()}@${os.hostname()}`, `temp@${os.hostname()}`);
+  return (await defaultHolder()).replace(`${userName()}@${holderHost()}`, `temp@${holderHost()}`);
 }
 
 async function acquire(request, timeoutMs) {

@@ -16,6 +16,8 @@ const { readText, withFile } = require("./files");
 const HOST_FILE = ".garbagetruck-host";
 const HOST_FORM = /^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}$/;
 const BOOT_ID = "/proc/sys/kernel/random/boot_id";
+const UTS_NAMESPACE = "/proc/self/ns/uts";
+const NAMELESS = /^(|\(none\)|localhost[46]?|ip6-localhost)(\..*)?$/i;
 const FILE_BYTES_MAX = 64 * 1024;
 
 function hostId(root) {
@@ -66,6 +68,18 @@ function ensureHostId(root) {
   return hostId(root);
 }
 
+/** This host in the names of holders. The brakes must tell apart machines that are all called `localhost`. */
+function holderHost() {
+  let name = os.hostname();
+  if (!NAMELESS.test(name)) return name;
+  try {
+    name = `${name || "localhost"}.${fs.readFileSync(BOOT_ID, "ascii").trim()}`;
+    return `${name}.${fs.statSync(UTS_NAMESPACE).ino}`;
+  } catch {
+    return name; // only Linux has these
+  }
+}
+
 /** Text that tells a root from a copy with the same id, on this machine or another. */
 function machineOf(root) {
   const { dev, ino } = fs.statSync(root, { bigint: true });
@@ -76,4 +90,4 @@ function machineOf(root) {
   }
 }
 
-module.exports = { HOST_FILE, ensureHostId, hostId, machineOf };
+module.exports = { HOST_FILE, ensureHostId, holderHost, hostId, machineOf };

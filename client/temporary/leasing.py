@@ -5,7 +5,6 @@ Coroutines run on the client's thread.
 """
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import nullcontext, suppress
 from copy import copy
@@ -34,7 +33,7 @@ from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, NO_ANSWER, Block, read_failure
 from garbagetruck.client.temporary.keeps import PASSING, Keeps
-from garbagetruck.client.world import user_at_host
+from garbagetruck.client.world import own_holder
 from garbagetruck.v1.temporary_pb2 import (
     EndTicketRequest,
     FindFolderRequest,
@@ -274,7 +273,7 @@ class Leasing:
 
     async def _holder(self) -> str:
         usual = await self.caller.default_holder(None)
-        return usual.replace(user_at_host(), TEMPORARY_HOLDER + socket.gethostname())
+        return usual.replace(own_holder(), TEMPORARY_HOLDER + own_holder().rpartition("@")[2])
 
     async def close_idle(self, spared: int = 0) -> None:
         """Close the sessions without leases, except for the `spared` oldest."""

@@ -22,6 +22,7 @@ from typing import NamedTuple, TypeVar
 import xxhash
 from msgspec.structs import replace
 
+from garbagetruck.base import plurals
 from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX
 from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.cluster.machine import departures, kinds, sentences
@@ -65,6 +66,16 @@ class Missing(NamedTuple):
     silent: int = 0
     """They may be cut off and still at work."""
     exited: int = 0
+
+    @property
+    def clause(self) -> str:
+        """For people, after the brake's reason. It is never stored."""
+        if self.silent:
+            others = f", and {self.exited} more exited" if self.exited else ""
+            return f"; it waits for {plurals.counted(self.silent, 'silent holder')} that may be cut off{others}"
+        return (
+            f"; {plurals.counted(self.exited, 'holder')} exited, and it waits for replacements" if self.exited else ""
+        )
 
 
 def is_timer(state: State, lease: Lease) -> bool:

@@ -13,7 +13,7 @@ changes the state. Callers pass in `sweep.blocks_all`, because the sweep depends
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, takewhile
 
 from garbagetruck.base.durations import format_remaining
@@ -158,6 +158,14 @@ def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obst
     late_until_ms = resources.late_attempts_end_ms(state, resource)
     if resource.holds and late_until_ms:  # the operator who placed the hold believes the target to be safe
         yield Obstacle(Wait.STRAGGLER, "an attempt from before the hold has failed, and may still land", late_until_ms)
+
+
+def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
+    """As `of`, and an engaged brake says whom it waits for. That takes too long for each row of a list."""
+    for each in of(state, resource, sweep_behind=sweep_behind):
+        scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brakes.FLEET}.get(each.kind)
+        clause = "" if scope is None else brakes.count_missing(state, scope).clause
+        yield replace(each, description=each.description + clause)
 
 
 def held_back(state: State, resource: Resource, until_ms: int) -> Obstacle | None:

@@ -659,7 +659,7 @@ class Queries:
             record,
             tuple(view_lease(state, state.leases[lease_id], clock_ms) for lease_id in held),
             tuple(view_ended_lease(state, each) for each in ended if each.token >= since),
-            tuple(obstacles.of(state, record, sweep_behind=sweep.blocks_all(state)))
+            tuple(obstacles.explained(state, record, sweep_behind=sweep.blocks_all(state)))
             if isinstance(record, Resource)
             else (),
             events,

@@ -18,6 +18,8 @@ HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
 """The name that the machine had when the id was drawn, for people, and 64 random bits."""
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
+UTS_NAMESPACE = "/proc/self/ns/uts"
+NAMELESS = re.compile(r"(|\(none\)|localhost[46]?|ip6-localhost)(\..*)?", re.IGNORECASE)
 
 
 class HostError(ValueError):
@@ -59,6 +61,16 @@ def ensure_host_id(root: str | os.PathLike[str]) -> str:
             remedy = "create the folder, and let this user write to it"
             raise HostError(f"no host id can be stored in {os.fspath(root)}: {error.strerror}; {remedy}") from error
     return host_id(root)
+
+
+def holder_host() -> str:
+    """This host in the names of holders. The brakes must tell apart machines that are all called `localhost`."""
+    name = socket.gethostname()
+    if NAMELESS.fullmatch(name):
+        with suppress(OSError):  # only Linux has these
+            name = f"{name or 'localhost'}.{Path(BOOT_ID).read_text(encoding='ascii').strip()}"
+            name = f"{name}.{Path(UTS_NAMESPACE).stat().st_ino}"
+    return name
 
 
 def machine_of(root: str | os.PathLike[str]) -> str:

@@ -23,6 +23,7 @@ import tomlkit
 
 import garbagetruck
 from garbagetruck.base.addresses import split_address
+from garbagetruck.base.hosts import holder_host
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
@@ -215,7 +216,7 @@ async def test_things_are_private_and_go_after_their_block(run, cluster):
     paths, modes, holders, sessions = zip(*things, strict=True)
     assert re.fullmatch(rf"{cluster.files}/new/er/a-gt0[a-z2-7]{{13}}\.pdf", paths[1])
     assert modes == (stat.S_IFDIR | 0o700, stat.S_IFREG | 0o666, stat.S_IFREG | 0o600)
-    assert (set(holders), thrown, result) == ({f"maker-temp@{socket.gethostname()}"}, 7, "result")
+    assert (set(holders), thrown, result) == ({f"maker-temp@{holder_host()}"}, 7, "result")
     (session,) = set(sessions)
     assert cluster.operator.sessions.get(session).state == "closed"
     await until_gone(*paths)

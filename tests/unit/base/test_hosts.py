@@ -3,10 +3,20 @@
 import shutil
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
-from garbagetruck.base.hosts import HOST_FILE, HOST_FORM, HostError, ensure_host_id, host_id, machine_of
+from garbagetruck.base.hosts import (
+    BOOT_ID,
+    HOST_FILE,
+    HOST_FORM,
+    HostError,
+    ensure_host_id,
+    holder_host,
+    host_id,
+    machine_of,
+)
 
 ID = "web-3-0123456789abcdef"
 
@@ -37,6 +47,19 @@ def test_any_host_name_gives_an_id(tmp_path, monkeypatch, name, prefix):
     drawn = ensure_host_id(tmp_path)
     assert HOST_FORM.fullmatch(drawn)
     assert drawn.rpartition("-")[0] == prefix
+
+
+@pytest.mark.parametrize("name", ["localhost", "LocalHost", "localhost.localdomain", "localhost6", "", "(none)"])
+def test_nameless_host_adds_its_boot_and_namespace_to_holders(monkeypatch, name):
+    monkeypatch.setattr("socket.gethostname", lambda: name)
+    boot, namespace = Path(BOOT_ID).read_text().strip(), Path("/proc/self/ns/uts").readlink().name[5:-1]
+    assert holder_host() == f"{name or 'localhost'}.{boot}.{namespace}"
+
+
+@pytest.mark.parametrize("name", ["web-1", "localhost-2", "web.localhost"])
+def test_named_host_keeps_its_holders(monkeypatch, name):
+    monkeypatch.setattr("socket.gethostname", lambda: name)
+    assert holder_host() == name
 
 
 def test_reading_draws_no_id(tmp_path):

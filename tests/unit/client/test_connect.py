@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from garbagetruck import Cleanup, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
+from garbagetruck.base.hosts import holder_host
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
 from tests.support.silent_proxy import behind
@@ -31,7 +32,7 @@ async def test_connect_reads_env_but_ignores_proxy(node, monkeypatch, closed_por
     await truck.close()
     (sent,) = node.requests("Acquire")
     assert (sent.namespace, sent.ttl_ms, sent.grace_ms) == ("media", 5_400_000, 86_400_000)
-    assert sent.holder.endswith(f"@{socket.gethostname()}")
+    assert sent.holder.endswith(f"@{holder_host()}")
     assert str(lease).startswith("<Lease lease-1 on 'uploads/42' of 'resizer-7', fencing token 11, ")
     assert "attach" not in dir(truck)
 
