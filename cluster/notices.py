@@ -167,7 +167,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     fleet = machine.fleet_brake
     if fleet is not None and (fleet.engaged or fleet.cleanups_not_before_ms > clock_ms):
         ends_ms = machine.fleet_brake_ends_ms if fleet.engaged else fleet.cleanups_not_before_ms
-        state = f"is engaged: {fleet.reason}" if fleet.engaged else released
+        state = f"is engaged: {fleet.reason}{machine.missing_holders().clause}" if fleet.engaged else released
         if fleet.engaged and ends_ms:
             state += "; cleanups after expired leases are paused, for up to each namespace's limit"
         text = f"the brake of the whole fleet {state}{_ends(ends_ms, clock_ms)}"
@@ -177,6 +177,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         if each.brake_engaged or each.cleanups_not_before_ms > clock_ms:
             ends_ms = machine.brake_ends_ms(each) if each.brake_engaged else each.cleanups_not_before_ms
             state = f"is engaged: {sentences.read_brake_reason(each.brake_reason)}" if each.brake_engaged else released
+            state += machine.missing_holders(each.name).clause
             if each.brake_engaged and ends_ms:
                 state += (
                     f"; cleanups after expired leases are paused for up to {format_remaining(each.brake_wait_ms_max)}"
