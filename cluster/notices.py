@@ -1,27 +1,37 @@
 """Notices for operators: which cleanups are held back and which command resumes them, and what runs short.
 
-Duty: one wording for `status` and the console.
+Duty: one wording and one ranking for `status` and the console. The alerts in deploy/prometheus rank alike.
 Invariants: it reads at most a few resources of each namespace. Each command is complete and quoted for a
 shell, and the commands work in the order in which they are listed.
 Must not know: the wire, HTML, how the reader reaches the cluster.
 """
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
-from garbagetruck.base.space import merged
-from garbagetruck.base.units import DAY_MS
+from garbagetruck.base.space import Space, merged
+from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, LONG_MS, REFUSED_HOLD, ResourceState, Tombstone
+from garbagetruck.cluster.machine.membership import digests_of
+from garbagetruck.cluster.machine.model import (
+    KEEP_REFUSED_HOLD,
+    LONG_MS,
+    REFUSED_HOLD,
+    DigestNote,
+    ResourceState,
+    Tombstone,
+)
 from garbagetruck.cluster.machine.queries import Queries
-from garbagetruck.cluster.status import NodeStatus
+from garbagetruck.cluster.status import NodeRole, NodeStatus
 
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
@@ -31,8 +41,34 @@ KEEPS_WARNING_SHARE = 0.7
 KEEPS_REACH_MS_MIN = 2 * DAY_MS
 """From that share of their budget on, `status` warns if a full memory of keeps would reach back less than this."""
 FREE_SHARE_MIN = 0.1
+PURGED_INODES_SHARE_MIN = 0.025
+"""Half of the inodes that a floor keeps free."""
+EXPIRY_NOTICE_MS, EXPIRY_URGENT_MS, EXPIRY_CRITICAL_MS = 30 * DAY_MS, 7 * DAY_MS, DAY_MS
+BACKLOG_MS_MAX, OVERDUE_MS_MAX = 5 * MINUTE_MS, HOUR_MS
+"""How long a thing may be due: if it only waits for its turn, and if something holds it back."""
 CLOCK_SPEED_MIN = 0.9
 """The alerts in deploy/prometheus have the same thresholds."""
+OVERDUE_ROWS_MAX = 250
+
+
+class Severity(StrEnum):
+    """The most severe comes first."""
+
+    CRITICAL = "critical"
+    """Somebody must act tonight: holders cannot renew, data is at risk, or a disk is about to fill."""
+    WARNING = "warning"
+    INFO = "info"
+    """It is intended, or ends soon."""
+
+    @property
+    def rank(self) -> int:
+        return list(Severity).index(self)
+
+
+class Critical(str):
+    """A warning whose severity is critical. Only this module makes one."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +82,40 @@ class Notice:
     namespace: str = ""
     handler: str = ""
     ends_ms: int = 0
+    severity: Severity = Severity.WARNING
+
+
+class Overdue(NamedTuple):
+    """The fields are those of `OverdueCleanup` in cluster.proto."""
+
+    namespace: str
+    reason: Wait
+    age_ms: int
+
+    @property
+    def severity(self) -> Severity:
+        """A hold is somebody's decision, and may be right for years."""
+        limit_ms = BACKLOG_MS_MAX if self.reason in (Wait.DUE, Wait.SWEEP) else OVERDUE_MS_MAX
+        return Severity.WARNING if self.age_ms > limit_ms and self.reason is not Wait.HOLD else Severity.INFO
+
+
+def overdue(
+    machine: Queries, clock_ms: int, leader: NodeStatus | None, sees: Callable[[str], bool] = bool
+) -> list[Overdue]:
+    """How long the oldest thing has been due and not deleted, by namespace and reason: warnings first, then by age.
+
+    Beyond `OVERDUE_ROWS_MAX`, each reason has one row without a namespace. Only the leader knows of missing handlers.
+    """
+    missing: dict[str, Wait] = {}
+    if leader is not None:
+        missing |= {handler: Wait.NO_WORKER for handler, _ in leader.absent_workers}
+        missing |= {handler: Wait.HANDLER_DISABLED for handler, _ in leader.disabled_handlers}
+        missing |= {handler: Wait.UNKNOWN_HANDLER for handler, _ in leader.unknown_handlers}
+    found = machine.due_since_ms(missing).items()
+    rows = [Overdue(name, reason, max(0, clock_ms - since_ms)) for (name, reason), since_ms in found if sees(name)]
+    rows.sort(key=lambda each: (each.severity is Severity.INFO, -each.age_ms, each))
+    rest = {each.reason: each._replace(namespace="") for each in reversed(rows[OVERDUE_ROWS_MAX:])}
+    return [*rows[:OVERDUE_ROWS_MAX], *rest.values()]
 
 
 def held_back(
@@ -113,7 +183,54 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
             state = f"has forgotten {counted(facts.forgotten, 'keep')}, and is complete only for the last {reach}"
         risk = f"it should cover {format_remaining(KEEPS_REACH_MS_MIN)}, or a retried job can get a kept thing deleted"
         advice = f"{SET_KEEPS} {2 * mib_max}"
-        yield f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`", advice
+        text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`"
+        yield Critical(text) if facts.forgotten else text, advice
+
+
+def alarms(heard: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
+    """Why holders cannot renew, or cannot protect what they begin to use."""
+    if not leader_id:
+        yield Critical("no leader is known")
+    stop = "no lease or session is begun until"
+    for each in heard:
+        if each.storage_low:
+            yield Critical(f"the disk of {each.node_id} is almost full: {stop} there is space")
+        if each.memory_low:
+            yield Critical(f"the memory of {each.node_id} is almost used up: {stop} some are released")
+        if each.access is not None and each.access.certificate_invalid:
+            time = "; cluster time stands still, so no lease expires" if each.role is NodeRole.LEADER else ""
+            yield Critical(
+                f"clients cannot connect to {each.node_id}: its API certificate has expired, or is not valid yet, or"
+                f" an authority of the API is out of date{time}; replace it, and what is not renewed afterwards gets the"
+                f" hold {REFUSED_HOLD}"
+            )
+
+
+def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> dict[str, str]:
+    """Warn of digests that differ (I3). Each warning maps to the command that it advises, if any.
+
+    A difference that is not in the log yet counts too: the node that saw it starts no cleanup, although none is paused.
+    """
+    if noted is None:
+        waits = "saw that digests differ, and starts no cleanup until that is settled"
+        return {Critical(f"{status.node_id} {waits}"): "" for status in heard.values() if status.cleanups_held}
+    told = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
+    advice = "cleanup resume --all-namespaces"
+    return {Critical(f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `{advice}`"): advice}
+
+
+def expiry_warnings(heard: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:
+    nodes: dict[tuple[int, str], list[str]] = {}
+    for status in heard:
+        for name, expires_ms in status.access.expiries if status.access is not None else ():
+            if expires_ms - now_ms <= EXPIRY_NOTICE_MS:
+                nodes.setdefault((expires_ms - now_ms, name), []).append(status.node_id)
+    for (left_ms, name), ids in sorted(nodes.items()):
+        when = f"expires in {format_remaining(left_ms)}" if left_ms > 0 else "has expired"
+        text = (
+            f"{name} {when} ({', '.join(sorted(ids))}); replace it {'now' if left_ms <= EXPIRY_URGENT_MS else 'soon'}"
+        )
+        yield Critical(text) if left_ms < EXPIRY_CRITICAL_MS else text
 
 
 def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
@@ -125,15 +242,25 @@ def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
         room = free + (trash or 0) if is_purged_in_time else free
         left = f"{title} has {format_bytes(free)} of {format_bytes(space.total_bytes)} free"
         remedy = "free some space, or enlarge its disk"
+        is_full = room < space.total_bytes * FREE_SHARE_MIN
+        if _lacks_inodes(space):
+            inodes = f"{title} has {space.free_inodes:,} of {space.total_inodes:,} inodes free"
+            yield Critical(f"{inodes}, so it can take hardly any more files; remove some, or enlarge its disk")
         if trash is not None and free + trash < floor:
-            yield f"{left}, and purging its trash cannot bring it back to its floor of {format_bytes(floor)}; {remedy}"
-        elif room < space.total_bytes * FREE_SHARE_MIN:
+            text = f"{left}, and purging its trash cannot bring it back to its floor of {format_bytes(floor)}; {remedy}"
+            yield Critical(text) if is_full else text
+        elif is_full:
             purge = (
                 f"erase the {format_bytes(trash)} in its trash (`garbagetruck trash purge --help`), " if trash else ""
             )
-            yield f"{left}, so it is nearly full; {purge}{remedy}"
+            yield Critical(f"{left}, so it is nearly full; {purge}{remedy}")
     for title, space in merged(each for each in reports if each[1].purge_problem):
         yield f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
+
+
+def _lacks_inodes(space: Space) -> bool:
+    is_purged = space.floor_bytes > 0 and space.trash_entries > 0
+    return space.free_inodes < space.total_inodes * (PURGED_INODES_SHARE_MIN if is_purged else FREE_SHARE_MIN)
 
 
 def clock_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
@@ -208,7 +335,7 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
             look, go_on = (
                 f"garbagetruck resource {verb} -n {name} --hold {REFUSED_HOLD}" for verb in ("list", "unhold")
             )
-            yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name)
+            yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
         if number := usage.contains_kept:
             text = (
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
@@ -222,7 +349,8 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
         text = f'handlers say "not yet" to {counted(summary.postponed, "cleanup")}'
         if summary.postponed_long:
             text += f", to {summary.postponed_long} of them for more than {format_remaining(LONG_MS)}"
-        yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", f"{LIST} -A --outcome not_yet")
+        look = f"{LIST} -A --outcome not_yet"
+        yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", look, severity=Severity.INFO)
 
 
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:

@@ -9,11 +9,12 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.quorum import quorum_of
 from garbagetruck.base.space import merged
-from garbagetruck.base.units import MIB
+from garbagetruck.base.units import MIB, MINUTE_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command
 from garbagetruck.cli.calling import call
@@ -25,6 +26,7 @@ from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
 """Further notices appear only in the JSON."""
+CRITICAL = "[critical] "
 UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "not yet"))
 REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
 COLUMNS = (
@@ -73,7 +75,8 @@ def status(
             say("\n".join(map(printable, (*_summary(shown), *_room(found), *access))))
         print_rows(invocation.output, shown["nodes"], (*COLUMNS, *(ACCESS_COLUMNS if has_access else ())), "id")
     for warning in shown["warnings"]:
-        note(f"Warning: {completed(invocation, warning, found.warning_advice.get(warning, ''))}")
+        mark = CRITICAL if warning in found.critical_warnings else ""
+        note(f"Warning: {mark}{completed(invocation, warning, found.warning_advice.get(warning, ''))}")
     fails = not shown["healthy"] or (strict and _causes(shown["cleanup"]))
     if safe_to_stop:
         fails = not shown["quorum"]["safe_to_stop"]
@@ -122,8 +125,9 @@ def _causes(cleanup: shapes.Fields) -> list[str]:
 
 def _headline(shown: shapes.Fields) -> str:
     health = "healthy" if shown["healthy"] else "degraded"
-    if causes := _causes(shown["cleanup"]):
-        held = f"cleanups are held back ({', '.join(causes)})"
+    causes, is_late = _causes(shown["cleanup"]), any(each["severity"] != "info" for each in shown["cleanup"]["overdue"])
+    if causes or is_late:
+        held = f"cleanups are held back ({', '.join(causes)})" if causes else "cleanups are late"
         up = "its only node is up" if len(shown["nodes"]) == 1 else "all nodes are up"
         health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
     return f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
@@ -134,6 +138,7 @@ def _summary(shown: shapes.Fields) -> Iterator[str]:
     yield _headline(shown)
     yield from _notices("held back", cleanup["held_back"]) if cleanup["held_back"] else _of_older_node(cleanup)
     yield from _notices("finds nothing", cleanup["finds_nothing"])
+    yield from _overdue([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])
     yield ", ".join(counted(shown[f"{noun}s"], noun) for noun in ("lease", "session", "resource"))
     dead = counted(cleanup["dead_letter"], "dead letter")
     among = ", ".join(f"{cleanup[key]} {words}" for key, words in UNFINISHED if cleanup[key])
@@ -177,12 +182,20 @@ def _memory(keeps: shapes.Fields) -> str:
 
 def _notices(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
     for each in notices[:NOTICES_SHOWN_MAX]:
-        yield f"{title}: {each['description']}"
+        yield f"{title}: {CRITICAL if each['severity'] == 'critical' else ''}{each['description']}"
         yield f"  look:  {each['look']}"
         if each["go_on"]:
             yield f"  go on: {each['go_on']}"
     if len(notices) > NOTICES_SHOWN_MAX:
         yield f"{title}: -o json shows {len(notices) - NOTICES_SHOWN_MAX} more"
+
+
+def _overdue(rows: list[shapes.Fields]) -> Iterator[str]:
+    for each in rows[:NOTICES_SHOWN_MAX]:
+        age = format_remaining(each["age_ms"])
+        yield f"overdue: in namespace {each['namespace']}, the oldest thing has been due for {age} ({each['reason']})"
+    if len(rows) > NOTICES_SHOWN_MAX:
+        yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"
 
 
 def _of_older_node(cleanup: shapes.Fields) -> Iterator[str]:

@@ -2,11 +2,9 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from itertools import islice
 
-from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, quorum_of
-from garbagetruck.base.units import DAY_MS, MIB
+from garbagetruck.base.units import MIB
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
@@ -16,8 +14,7 @@ from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.membership import digests_of
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, DigestNote, MemberRecord, Removed
+from garbagetruck.cluster.machine.model import REFUSED_HOLD, MemberRecord, Removed
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2
 
@@ -26,8 +23,6 @@ ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
     NodeRole.FOLLOWER: cluster_pb2.NODE_ROLE_FOLLOWER,
     NodeRole.CANDIDATE: cluster_pb2.NODE_ROLE_CANDIDATE,
 }
-EXPIRY_NOTICE_MS = 30 * DAY_MS
-EXPIRY_URGENT_MS = 7 * DAY_MS
 NOTICES_MAX = 250
 """Each list of notices is cut to this length, so that a status always fits into one message."""
 
@@ -36,14 +31,13 @@ def cluster_status(
     call: Call, view: ReadView, members: tuple[MemberRecord, ...], heard: dict[str, NodeStatus]
 ) -> cluster_pb2.ClusterStatus:
     where = call.node.gateway.header()
-    warnings = status_warnings(members, heard, where.leader_id)
+    warnings = [*notices.alarms(heard.values(), where.leader_id), *status_warnings(members, heard, where.leader_id)]
     report = StoreReport(members, heard, where.leader_id)
     disabled = dict(report.warnings())
     warnings.extend(disabled)
     warnings.extend(access_warnings(heard.values()))
-    warnings.extend(lockout_warnings(heard.values()))
     warnings.extend(levels(members, view.machine.feature_level))
-    differences = difference(view.machine.open_difference(), heard)
+    differences = notices.difference(view.machine.open_difference(), heard)
     warnings.extend(differences)
     keeps = dict(notices.keep_warnings(view.machine, view.clock_ms))
     status = cluster_pb2.ClusterStatus(
@@ -54,7 +48,6 @@ def cluster_status(
         clock_ms=view.clock_ms,
         nodes=[node_message(member, heard.get(member.id), call.node.last_heard.get(member.id)) for member in members],
         incarnation=view.machine.incarnation,
-        warnings=warnings,
         warning_advice={warning: advice for warning, advice in (disabled | differences | keeps).items() if advice},
         feature_level=view.machine.feature_level,
         quorum=message_of(cluster_pb2.Quorum, _quorum(members, heard, where.leader_id)),
@@ -63,14 +56,16 @@ def cluster_status(
     add_notices(status.cleanup, view, heard.get(where.leader_id), report, call.rights.sight)
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
-    status.warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
-    status.warnings.extend(handler_warnings(heard.values()))
-    status.warnings.extend(report.second_names())
-    status.warnings.extend(removal_warnings(heard.values()))
-    status.warnings.extend(keeps)
-    status.warnings.extend(notices.space_warnings(heard.values()))
-    status.warnings.extend(notices.clock_warnings(heard.values()))
-    status.warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
+    warnings.extend(notices.expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
+    warnings.extend(handler_warnings(heard.values()))
+    warnings.extend(report.second_names())
+    warnings.extend(removal_warnings(heard.values()))
+    warnings.extend(keeps)
+    warnings.extend(notices.space_warnings(heard.values()))
+    warnings.extend(notices.clock_warnings(heard.values()))
+    warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
+    status.critical_warnings.extend(each for each in warnings if isinstance(each, notices.Critical))
+    status.warnings.extend(sorted(warnings, key=lambda each: not isinstance(each, notices.Critical)))
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
     return status
@@ -80,13 +75,10 @@ def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
     """Leave the counts to a grant for a part of the cluster, but no name or error that belongs to others."""
     cleanup = status.cleanup
     status.warnings[:] = [] if status.healthy else ['the cluster needs attention; a grant on "*" sees why']
+    status.critical_warnings[:] = status.warnings if status.critical_warnings else []
     status.warning_advice.clear()
     for names in cleanup.braked, cleanup.paused_namespaces:
         names[:] = list(filter(grant.enters, names))
-    for found, sees in (cleanup.held_back, grant.enters), (cleanup.finds_nothing, grant.covers):
-        kept = [each for each in found if not each.handler and (not each.namespace or sees(each.namespace))]
-        del found[:]
-        found.extend(kept)
     del cleanup.breakers[:], cleanup.unknown_handlers[:]
     for node in status.nodes:
         del node.spaces[:]
@@ -151,17 +143,6 @@ def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
         yield f"the grants differ: {told}; give every node the same file"
 
 
-def lockout_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
-    for status in heard:
-        if status.access is not None and status.access.certificate_invalid:
-            time = "; cluster time stands still, so no lease expires" if status.role is NodeRole.LEADER else ""
-            yield (
-                f"clients cannot connect to {status.node_id}: its API certificate has expired, or is not valid yet, or"
-                f" an authority of the API is out of date{time}; replace it, and what is not renewed afterwards gets the"
-                f" hold {REFUSED_HOLD}"
-            )
-
-
 def removal_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
     if nodes := sorted(each.node_id for each in heard if each.access is not None and each.access.authority_removed):
         yield (
@@ -170,40 +151,18 @@ def removal_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
         )
 
 
-def expiry_warnings(heard: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:
-    nodes: dict[tuple[int, str], list[str]] = {}
-    for status in heard:
-        for name, expires_ms in status.access.expiries if status.access is not None else ():
-            if expires_ms - now_ms <= EXPIRY_NOTICE_MS:
-                nodes.setdefault((expires_ms - now_ms, name), []).append(status.node_id)
-    for (left_ms, name), ids in sorted(nodes.items()):
-        when = f"expires in {format_remaining(left_ms)}" if left_ms > 0 else "has expired"
-        yield f"{name} {when} ({', '.join(sorted(ids))}); replace it {'now' if left_ms <= EXPIRY_URGENT_MS else 'soon'}"
-
-
 def digest_bytes(digest: int) -> bytes:
     return digest.to_bytes(8, "big")
 
 
 def status_warnings(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> list[str]:
-    """One sentence for each problem; empty for a healthy cluster."""
-    found = [] if leader_id else ["no leader is known"]
-    found.extend(f"{member.id} ({member.api}) does not answer" for member in members if member.id not in heard)
+    """One sentence for each problem of the nodes, apart from `notices.alarms`."""
+    found = [f"{member.id} ({member.api}) does not answer" for member in members if member.id not in heard]
     committed = max((status.commit_index for status in heard.values()), default=0)
     for status in heard.values():
         behind = committed - status.applied_index
         if behind > LAG_ENTRIES_MAX:
             found.append(f"{status.node_id} has {behind} entries of the log still to apply")
-    found.extend(
-        f"the disk of {status.node_id} is almost full: no lease or session is begun until there is space"
-        for status in heard.values()
-        if status.storage_low
-    )
-    found.extend(
-        f"the memory of {status.node_id} is almost used up: no lease or session is begun until some are released"
-        for status in heard.values()
-        if status.memory_low
-    )
     found.extend(status.membership_waits for status in heard.values() if status.membership_waits)
     found.extend(_apart(members, heard, leader_id))
     found.extend(f"{status.node_id}: {status.archive_waits}" for status in heard.values() if status.archive_waits)
@@ -233,19 +192,6 @@ def _apart(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], lea
         apart = [each for each in status.voters_apart if each not in silent]
         if apart:
             yield f"{status.node_id} leads, and has no Raft connection with {', '.join(apart)}"
-
-
-def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> dict[str, str]:
-    """Warn of digests that differ (I3). Each warning maps to the command that it advises, if any.
-
-    A difference that is not in the log yet counts too: the node that saw it starts no cleanup, although none is paused.
-    """
-    if noted is None:
-        waits = "saw that digests differ, and starts no cleanup until that is settled"
-        return {f"{status.node_id} {waits}": "" for status in heard.values() if status.cleanups_held}
-    told = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
-    advice = "cleanup resume --all-namespaces"
-    return {f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `{advice}`": advice}
 
 
 def levels(members: Sequence[MemberRecord], level: int) -> list[str]:
@@ -292,12 +238,17 @@ def add_notices(
     machine, clock_ms = view.machine, view.clock_ms
     unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
     disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
-    for messages, found in (
-        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), disabled, absent)),
-        (status.finds_nothing, notices.finds_nothing(machine, with_names=sight.can(READ))),
+    for messages, found, sees in (
+        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), disabled, absent), sight.enters),
+        (status.finds_nothing, notices.finds_nothing(machine, with_names=sight.can(READ)), sight.covers),
     ):
-        for each in islice(found, NOTICES_MAX):
+        seen = [
+            each for each in found if (sight.covers("") if each.handler else not each.namespace or sees(each.namespace))
+        ]
+        for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
+    for row in notices.overdue(machine, clock_ms, leader, sight.covers):
+        status.overdue.add(**row._asdict(), severity=row.severity)
 
 
 def add_removed(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> None:
@@ -316,7 +267,7 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
         cluster_pb2.CleanupStatus,
         summary,
         paused_namespaces=[namespace.name for namespace in machine.namespaces() if namespace.paused],
-        oldest_overdue_ms=max(0, clock_ms - summary.oldest_due_ms) if summary.oldest_due_ms is not None else 0,
+        oldest_overdue_ms=machine.oldest_claimable_age_ms(clock_ms),
         pause_reason=machine.cleanups_pause_reason,
         not_yet=summary.postponed,
         not_yet_long=summary.postponed_long,

@@ -219,6 +219,8 @@ class Features:
     """A target can be kept without a lease, and a restore records where its backup ended: see `target_keeps`."""
     moved_things = Since(10)
     """A release can say that the thing's name is gone. A cleanup that then finds nothing raises no alarm."""
+    first_due_times = Since(10)
+    """A resource that is tried again records when it first fell due: see `lateness`."""
 
 
 @lru_cache(maxsize=16)

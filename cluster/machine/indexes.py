@@ -1,4 +1,4 @@
-"""Indexes over the tables: the owners of targets, the ready cleanups, the timers, and the maps that they use.
+"""Indexes over the tables: the owners of targets, the ready and the delayed cleanups, the timers, and their maps.
 
 An index is derived from the tables. It is in no snapshot and no digest, and is rebuilt when a snapshot is loaded.
 """
@@ -14,13 +14,15 @@ from itertools import chain, islice
 from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar
 
+import msgspec
 import xxhash
 
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.model import Resource, ResourceKey
 
 K = TypeVar("K")
 V = TypeVar("V")
-S = TypeVar("S", int, str)
+S = TypeVar("S", int, str, "Delay")
 
 
 class Multimap(Generic[K, V]):
@@ -171,6 +173,11 @@ class SortedSets(Generic[K, S]):
         block = found[1][bisect_right(found[0], value)]
         stored = block[bisect_right(block, value) - 1]
         return stored if stored == value else value
+
+    def first(self, key: K) -> S:
+        """The lowest value of a set that is not empty."""
+        self._sort_in()
+        return self._sets[key][1][0][0]
 
     def after(self, key: K, value: S) -> Iterator[S]:
         """The values above `value`, rising. Read before anything changes."""
@@ -471,6 +478,50 @@ class ReadyIndex:
 
 def _host_of(resource: Resource) -> str:
     return "" if resource.cleanup is None else resource.cleanup.host
+
+
+# -- Delayed cleanups --------------------------------------------------------------------------------------------------
+# A cleanup that is claimed when it is due, and succeeds, never enters this index. One that has entered stays until it
+# is no longer due. `lateness` reads the oldest of each group.
+
+
+class DelayGroup(NamedTuple):
+    namespace: str
+    reason: Wait
+    queue: Queue
+
+
+delay_group = lru_cache(maxsize=4_096)(DelayGroup)
+"""A million delays share a few groups."""
+
+
+class Delay(msgspec.Struct, frozen=True, order=True, gc=False):
+    since_ms: int
+    generation: int
+    group: DelayGroup
+
+
+class DelayIndex:
+    __slots__ = ("_by_group", "rows")
+
+    def __init__(self) -> None:
+        self.rows: dict[int, Delay] = {}
+        """By generation."""
+        self._by_group: SortedSets[DelayGroup, Delay] = SortedSets()
+
+    def put(self, delay: Delay) -> None:
+        if self.rows.get(delay.generation) != delay:
+            self.discard(delay.generation)
+            self.rows[delay.generation] = delay
+            self._by_group.add(delay.group, delay)
+
+    def discard(self, generation: int) -> None:
+        if (delay := self.rows.pop(generation, None)) is not None:
+            self._by_group.remove(delay.group, delay)
+
+    def oldest(self) -> list[Delay]:
+        """The first of each group."""
+        return [self._by_group.first(each) for each in self._by_group.counts]
 
 
 # -- Timers ------------------------------------------------------------------------------------------------------------

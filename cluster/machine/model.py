@@ -504,6 +504,8 @@ class Resource(Record, frozen=True):
     """When such a hold ended last. The grace counts from then, if the last lease ended earlier."""
     moved_away: bool = False
     """Since the latest acquire, a holder has seen that the thing's name is gone. Feature level 10."""
+    first_due_ms: int = 0
+    """What `due_ms` was before a retry moved it. Feature level 10. Read it through `State.first_due_ms`."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -849,6 +851,8 @@ class Bounds(Record, frozen=True):
 
 
 LONG_CLAIM_MS_MAX = 25 * 3_600_000
+SHORT_CLAIM_MS_MAX = 300_000
+"""A longer claim counts as a delay: see `lateness`."""
 
 
 class RequestRecord(Record, frozen=True):

@@ -63,7 +63,7 @@ def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True) -
     return stops
 
 
-def _stops_of(state: State, resource: Resource) -> list[Wait]:
+def stops_of(state: State, resource: Resource) -> list[Wait]:
     """The stops of its namespace that hold this resource."""
     stops = _stops_in(state, namespace := state.namespaces.rows[resource.namespace])
     return stops if not stops or brakes.concerns(state, resource) else _stops_in(state, namespace, with_brakes=False)
@@ -83,7 +83,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     target = resource.cleanup.target
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
-    if stops := _stops_of(state, resource):
+    if stops := stops_of(state, resource):
         return _refusal(state, state.namespaces[resource.namespace], stops)
     if sweep_behind:
         # The brake has not seen all expiries yet, so nobody knows whether this orphan is one of very many.
@@ -129,7 +129,7 @@ def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator
     waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
     if not _stops_in(state, state.namespaces[name]):
         return waiting
-    return takewhile(lambda each: not _stops_of(state, each), waiting)
+    return takewhile(lambda each: not stops_of(state, each), waiting)
 
 
 # -- Previews and `explain` --------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
     def until(ends_ms: int) -> int:
         return min(ends_ms, brakes.limit_ms(state, resource) or ends_ms)
 
-    namespace, stops = state.namespaces[resource.namespace], _stops_of(state, resource)
+    namespace, stops = state.namespaces[resource.namespace], stops_of(state, resource)
     own, released = f"the brake of namespace {namespace.name!r}", "was released, and holders may still come back"
     if state.cleanups_paused:
         reason = sentences.read_pause_reason(state.cleanups_pause_reason)

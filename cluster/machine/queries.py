@@ -13,12 +13,14 @@ from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
 from garbagetruck.base.kinds import LeaseKind
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import (
     brakes,
     departures,
     expectations,
     features,
     keeps,
+    lateness,
     lockouts,
     membership,
     obstacles,
@@ -145,8 +147,6 @@ class Summary:
     dead_letter: int
     paused: bool
     braked: tuple[str, ...]
-    oldest_due_ms: int | None
-    """Cluster time since when the oldest claimable cleanup waits; None when none does."""
     postponed: int
     """Due cleanups whose handler answered "not yet"."""
     postponed_long: int
@@ -233,20 +233,6 @@ def _claimable_namespaces(state: State) -> Iterator[str]:
     if sweep.blocks_all(state):
         return iter(())
     return (name for name in state.ready.namespaces() if obstacles.open_queues(state, name))
-
-
-def _oldest_due_ms(state: State) -> int | None:
-    """Since when the oldest claimable cleanup is due. Those that are paused, braked or for one host do not count."""
-    longest_waiting = (
-        next(obstacles.unstopped(state, name, queue))
-        for name in state.ready.namespaces()
-        for queue in obstacles.open_queues(state, name)
-        if queue.handler not in state.breakers
-    )
-    oldest_ms = min((each.due_ms for each in longest_waiting), default=None)
-    if oldest_ms is None or state.quarantine is None:
-        return oldest_ms
-    return max(oldest_ms, state.quarantine.until_ms or 0)
 
 
 def _longest_due_first(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
@@ -789,6 +775,15 @@ class Queries:
         """Whether anything may be claimed now, or waits for a host. Looks at no more than the namespaces."""
         return any(self._state.ready.hosts()) or next(_claimable_namespaces(self._state), None) is not None
 
+    def due_since_ms(self, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
+        """See `lateness.oldest`."""
+        return lateness.oldest(self._state, missing)
+
+    def oldest_claimable_age_ms(self, clock_ms: int) -> int:
+        """See `lateness.oldest_claimable_ms`; 0 if there is none."""
+        since_ms = lateness.oldest_claimable_ms(self._state)
+        return 0 if since_ms is None else max(0, clock_ms - since_ms)
+
     def ready_counts(self) -> Mapping[str, int]:
         """How many cleanups are due, not held and not waiting for a retry, by handler. Paused ones count."""
         return self._state.ready.counts()
@@ -863,7 +858,7 @@ class Queries:
             + 2 * sampled_bytes(state.absences)  # with their index
             + sum(each.size_bytes for each in (state.resources, state.ended_leases, state.chronicles))
             + max(state.tombstones.size_bytes, state.deletions.size_bytes)  # they share their records
-            + ITEM_BYTES * (len(state.requests) + 2 * sum(state.holders.counts.values()))
+            + ITEM_BYTES * (len(state.requests) + len(state.delays.rows) + 2 * sum(state.holders.counts.values()))
         )
         return (objects_bytes + state.keeps.size_bytes) * 5 // 4  # the allocator rounds up, and leaves gaps
 
@@ -888,7 +883,6 @@ class Queries:
             *self.holdings(),
             paused=state.cleanups_paused,
             braked=tuple(each.name for each in self.namespaces() if each.brake_engaged),
-            oldest_due_ms=_oldest_due_ms(state),
             postponed=state.answers.count(AnswerKind.NOT_YET),
             postponed_long=state.answers.count(AnswerKind.NOT_YET, state.clock_ms - LONG_MS),
             accepted=state.answers.count(AnswerKind.ACCEPTED),

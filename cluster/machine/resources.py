@@ -306,6 +306,7 @@ def fall_due(state: State, orphan: Resource) -> None:
     """Make an orphan due at the end of its grace, unless its cleanups would delete something kept."""
     if keeps.blocks(state, orphan):
         state.blocked.put(orphan.key, Marked(*orphan.key))
+        state.note_delay(orphan)
         return
     transitions.fall_due(state, orphan)
     state.emit(EventType.CLEANUP_DUE, orphan.namespace, orphan.name)
@@ -444,7 +445,7 @@ def end_holds(state: State, resource: Resource) -> None:
         _forget_if_unheld(state, changed)
     elif (due_ms := grace_ends_ms(state, changed, changed.held_until_ms)) > max(changed.due_ms, state.clock_ms):
         if changed.claims:
-            transitions.postpone(state, changed, due_ms)
+            transitions.postpone(state, changed, due_ms, is_grace=True)
         else:
             _retime_one(state, changed)
 

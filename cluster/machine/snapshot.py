@@ -162,6 +162,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
         raise Unreadable("a snapshot is cut short")
     tables.finish()
     require_digest(state, header)
+    state.index_delays()
     return header, state
 
 

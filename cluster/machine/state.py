@@ -7,6 +7,7 @@ methods decide nothing: `leases`, `resources`, `cleanups` and their neighbours d
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from operator import attrgetter
 
 import msgspec
@@ -15,10 +16,13 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.base.units import HOUR_MS
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, Admission, ReturningTable
 from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.indexes import (
+    Delay,
+    DelayIndex,
     Multimap,
     ReadyIndex,
     SortedSets,
@@ -26,15 +30,19 @@ from garbagetruck.cluster.machine.indexes import (
     TimerKey,
     TimerKind,
     Timers,
+    delay_group,
+    queue_of,
 )
 from garbagetruck.cluster.machine.keep_table import KeepTable, ReadingTable
 from garbagetruck.cluster.machine.model import (
     CLAIMED,
+    DEAD_LETTER,
     DUE,
     HISTORY_MIB_DEFAULT,
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
+    SHORT_CLAIM_MS_MAX,
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
     UNRENEWED,
@@ -100,6 +108,7 @@ EVENTS_PER_CHRONICLE_MAX = 24
 # Python 3.11 takes as long to look up an enum's member as to call a function.
 _LEASE, _CLEANUP_DUE, _CLAIM, _EMBARGO = TimerKind.LEASE, TimerKind.CLEANUP_DUE, TimerKind.CLAIM, TimerKind.EMBARGO
 _AWAITED = Revival.AWAITED
+_WAITS = {ORPHANED: Wait.CONTAINS_KEPT, CLAIMED: Wait.CLAIM, DEAD_LETTER: Wait.DEAD_LETTER}
 
 _at_ms: Callable[[object], int] = attrgetter("at_ms")
 _id: Callable[[object], str] = attrgetter("id")
@@ -393,6 +402,7 @@ class State:
         self.resource_totals: dict[str, int] = defaultdict(int)
         self.ready = ReadyIndex()
         """Cleanups that are due, unheld and not waiting for a retry: what may be claimed."""
+        self.delays = DelayIndex()
         self.awaiting_revival: dict[str, list[int]] = {}
         """Handler -> rising generations of the dead letters that are tried again once it works."""
 
@@ -607,6 +617,8 @@ class State:
             self._schedule(resource)
         if resource.hold_ends != old.hold_ends:
             self.schedule_hold(resource)
+        if resource.holds or resource.generation in self.delays.rows:
+            self.note_delay(resource)
 
     def schedule_hold(self, resource: Resource) -> None:
         if (until_ms := resource.next_hold_end_ms) is not None:
@@ -625,6 +637,8 @@ class State:
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
         self._unready(resource)
+        if resource.generation in self.delays.rows:
+            self.delays.discard(resource.generation)
         for each in resource.cleanups:
             self.targets.free(each.target)
 
@@ -670,6 +684,51 @@ class State:
                 self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key, resource.namespace)
         elif resource.revival is _AWAITED and resource.cleanup is not None:
             insort(self.awaiting_revival.setdefault(resource.cleanup.handler, []), resource.generation)
+
+    # -- delays -----------------------------------------------------------------------------------------------
+
+    def first_due_ms(self, resource: Resource) -> int:
+        """When a due resource first fell due. If an older feature level has moved `due_ms`, the grace tells it."""
+        if resource.first_due_ms:
+            return resource.first_due_ms
+        answer, due_ms = self.answers.rows.get(resource.key), resource.due_ms
+        is_moved = resource.claims > (resource.claim is not None) or (answer is not None and answer.since_ms < due_ms)
+        if resource.state in (DUE, CLAIMED) and not is_moved:
+            return due_ms
+        relied_ms = resource.ends.relied_until_ms if resource.ends is not None else 0
+        grace_ms = 0 if resource.grace_ended else self.grace_ms(resource)
+        ends_ms = max(resource.orphaned_ms, resource.held_until_ms, relied_ms) + (grace_ms and grace_ms + 1)
+        return min(ends_ms, due_ms or self.clock_ms)
+
+    def note_delay(self, resource: Resource) -> None:
+        """Put a resource into `delays` as it is now, or take it out if it is not due."""
+        if resource.state is LIVE or (resource.state is ORPHANED and resource.key not in self.blocked.rows):
+            self.delays.discard(resource.generation)
+        else:
+            group = delay_group(resource.namespace, self._own_wait(resource), queue_of(resource))
+            self.delays.put(Delay(self.first_due_ms(resource), resource.generation, group))
+
+    def _own_wait(self, resource: Resource) -> Wait:
+        if resource.holds:
+            return Wait.HOLDER_REFUSED if all(each.id in REFUSAL_HOLDS for each in resource.holds) else Wait.HOLD
+        if resource.state is not DUE:
+            return _WAITS[resource.state]
+        if (answer := self.answers.rows.get(resource.key)) is not None:
+            return Wait(answer.kind)
+        return Wait.BACKOFF if resource.last_error else Wait.DUE
+
+    def index_delays(self) -> None:
+        """Fill `delays` after a snapshot was loaded."""
+        due = [self.generations.after(key, 0) for key in self.generations.counts if key[1] not in (LIVE, ORPHANED)]
+        for each in chain(
+            map(self.resources.of_generation, chain(*due)), map(self.resources.__getitem__, self.blocked)
+        ):
+            if each.claim is not None:
+                is_delayed = each.claim.deadline_ms - self.first_due_ms(each) > SHORT_CLAIM_MS_MAX or each.claims > 1
+            else:
+                is_delayed = each.claims > 0 or self._own_wait(each) is not Wait.DUE
+            if is_delayed or each.first_due_ms:
+                self.note_delay(each)
 
     # -- timers -----------------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from garbagetruck.cluster.machine.model import (
     DUE,
     LIVE,
     ORPHANED,
+    SHORT_CLAIM_MS_MAX,
     Claim,
     CleanupOutcome,
     CleanupSpec,
@@ -144,6 +145,15 @@ def _move(state: State, cause: Cause, old: Resource, changed: Resource, *, revis
     return changed
 
 
+def _delay(state: State, cause: Cause, old: Resource, changed: Resource, *, first_due_ms: int = 0) -> Resource:
+    """`_move`, for a change of `due_ms` after the resource fell due. Its age goes on counting."""
+    if state.features.first_due_times:
+        changed = replace(changed, first_due_ms=first_due_ms or state.first_due_ms(old))
+    changed = _move(state, cause, old, changed)
+    state.note_delay(changed)
+    return changed
+
+
 def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource) -> None:
     assert cause in TRANSITIONS[resource.state], f"a resource that is {resource.state} has no transition {cause}"
     state.drop_resource(resource)
@@ -191,6 +201,7 @@ def acquire(
         fencing_token=lease.token,
         orphaned_ms=0,
         due_ms=0,
+        first_due_ms=0,
         grace_ended=resource.grace_ended and reads,
         why=resource.why if resource.grace_ended and reads else None,
     )
@@ -273,7 +284,7 @@ def end_grace(state: State, resource: Resource, due_ms: int, why: Why | None) ->
 
 def retime(state: State, resource: Resource, due_ms: int) -> None:
     assert not resource.claims, "a generation has no grace after its first claim"
-    _move(state, "retime", resource, replace(resource, due_ms=due_ms))
+    _move(state, "retime", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
 
 
 def fall_due(state: State, resource: Resource) -> None:
@@ -283,8 +294,9 @@ def fall_due(state: State, resource: Resource) -> None:
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
 
-def postpone(state: State, resource: Resource, due_ms: int) -> None:
-    _move(state, "postpone", resource, replace(resource, due_ms=due_ms))
+def postpone(state: State, resource: Resource, due_ms: int, *, is_grace: bool = False) -> None:
+    """`is_grace`: a hold has ended by itself, so the resource is late only after another grace."""
+    _delay(state, "postpone", resource, replace(resource, due_ms=due_ms), first_due_ms=due_ms if is_grace else 0)
 
 
 def claim(state: State, resource: Resource, made: Claim, size_bytes: int | None) -> Resource:
@@ -303,7 +315,10 @@ def claim(state: State, resource: Resource, made: Claim, size_bytes: int | None)
         # The executor has compared the target, and from now on its own attempts may change it.
         restored=resource.restored and (not made.identity or resource.interrupted is not None),
     )
-    return _move(state, "claim", resource, changed)
+    changed = _move(state, "claim", resource, changed)
+    if made.deadline_ms - state.clock_ms > SHORT_CLAIM_MS_MAX:
+        state.note_delay(changed)
+    return changed
 
 
 def mark_untouched(state: State, resource: Resource) -> Resource:
@@ -332,12 +347,12 @@ def await_verdict(state: State, resource: Resource) -> Resource:
 
 def retry_later(state: State, resource: Resource, *, due_ms: int, failures: int, error: Sentence) -> Resource:
     changed = replace(resource, due_ms=due_ms, failures=failures, claim=None, last_error=error)
-    return _move(state, "retry_later", resource, changed)
+    return _delay(state, "retry_later", resource, changed)
 
 
 def give_up(state: State, resource: Resource, error: Sentence) -> Resource:
     changed = replace(resource, due_ms=0, failures=resource.failures + 1, claim=None, last_error=error)
-    return _move(state, "give_up", resource, changed)
+    return _delay(state, "give_up", resource, changed)
 
 
 def await_revival(state: State, resource: Resource) -> None:
@@ -346,12 +361,12 @@ def await_revival(state: State, resource: Resource) -> None:
 
 
 def revive(state: State, resource: Resource) -> Resource:
-    return _move(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
+    return _delay(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
 
 
 def retry_now(state: State, resource: Resource) -> Resource:
     changed = replace(resource, due_ms=state.clock_ms, failures=0, revival=Revival.NONE)
-    return _move(state, "retry_now", resource, changed)
+    return _delay(state, "retry_now", resource, changed)
 
 
 def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource:
@@ -374,7 +389,7 @@ def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes
         claims=steps.claims_before,
         restored=False,
     )
-    return _move(state, "next_step", resource, changed)
+    return _delay(state, "next_step", resource, changed)
 
 
 # -- After a restore ---------------------------------------------------------------------------------------------------
@@ -404,7 +419,7 @@ def resume_step(state: State, resource: Resource) -> Resource:
         due_ms=state.clock_ms,
         interrupted=None,
     )
-    return _move(state, "next_step", resource, changed)
+    return _delay(state, "next_step", resource, changed)
 
 
 def _at_step(resource: Resource, step: int) -> Resource:

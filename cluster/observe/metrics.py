@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 from typing_extensions import override
 
 from garbagetruck.base.units import MS_PER_S
+from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, MemberRole
@@ -124,13 +125,7 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     for state in ("orphaned", "due", "claimed", "dead_letter"):
         cleanups.add_metric((state,), getattr(summary, state))
     yield cleanups
-    overdue_ms = status.clock_ms - summary.oldest_due_ms if summary.oldest_due_ms is not None else 0
-    yield _gauge(
-        "oldest_overdue_cleanup_seconds",
-        "How long the oldest cleanup has been due. It leaves out those that wait for a pause, a brake or a "
-        "restore, and those of per_host handlers.",
-        max(0, overdue_ms) / MS_PER_S,
-    )
+    yield from _of_overdue(status, machine)
     yield _gauge("cleanups_paused", "Whether the whole cluster's cleanups are paused.", summary.paused)
     yield _gauge(
         "namespaces_paused",
@@ -153,6 +148,24 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
         "fleet_brake_engaged", "Whether the brake of the whole fleet is engaged.", fleet is not None and fleet.engaged
     )
     yield _gauge("breakers_open", "Handlers whose breaker is open.", len(machine.breakers()))
+
+
+def _of_overdue(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
+    overdue = GaugeMetricFamily(
+        "garbagetruck_overdue_seconds",
+        "How long the oldest thing has been due and not deleted, by namespace and reason. Only the leader knows the "
+        "reasons unknown_handler, handler_disabled and no_worker. Beyond 250 series, the namespace is empty.",
+        labels=("namespace", "reason"),
+    )
+    for each in notices.overdue(machine, status.clock_ms, status if status.role is NodeRole.LEADER else None):
+        overdue.add_metric((each.namespace, each.reason.value), each.age_ms / MS_PER_S)
+    yield overdue
+    yield _gauge(
+        "oldest_overdue_cleanup_seconds",
+        "How long the oldest cleanup has waited for its turn. It leaves out those that wait for a pause, a brake or a "
+        "restore, and those of per_host handlers.",
+        machine.oldest_claimable_age_ms(status.clock_ms) / MS_PER_S,
+    )
 
 
 def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
@@ -248,6 +261,8 @@ def _of_spaces(status: NodeStatus) -> Iterable[Metric]:
     for kind, name, field, documentation in (
         (gauge, "store_free_bytes", "free_bytes", "The free space of a store's disk"),
         (gauge, "store_size_bytes", "total_bytes", "The size of a store's disk"),
+        (gauge, "store_free_inodes", "free_inodes", "How many more files a store's disk can take"),
+        (gauge, "store_size_inodes", "total_inodes", "How many it can take in all (0: no limit is known)"),
         (gauge, "store_floor_bytes", "floor_bytes", "The free space below which the trash is purged early (0: never)"),
         (gauge, "trash_entries", "trash_entries", "Things in the trash"),
         (gauge, "trash_bytes", "trash_bytes", "The size of the trash, once it is measured"),

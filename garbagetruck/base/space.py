@@ -41,7 +41,8 @@ def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:
         shown = max(alike.values(), key=lambda each: (each.trash_bytes or 0, each.trash_entries))
         failed = sum(each.purges_failed for each in alike.values())
         title = f"store {shown.store} of handler {shown.handler} ({', '.join(sorted(alike))})"
-        yield title, replace(shown, free_bytes=fullest.free_bytes, purges_failed=failed)
+        free_inodes = min(each.free_inodes for each in alike.values() if each.total_inodes == shown.total_inodes)
+        yield title, replace(shown, free_bytes=fullest.free_bytes, free_inodes=free_inodes, purges_failed=failed)
 
 
 def _is_alike(one: Space, other: Space) -> bool:

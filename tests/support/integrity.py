@@ -28,6 +28,7 @@ def check(machine: Machine) -> None:
     """Fail with what differs."""
     state = state_of(machine)
     check_digest(state)
+    check_delays(state)
     check_records(state)
     check_lease_indexes(state)
     check_resource_indexes(state)
@@ -109,6 +110,27 @@ def check_keeps(state: State) -> None:
     assert state.readings.readers == Counter(one for each in state.readings.values() for one in each.fingerprints)
     for table in state.blocked, state.unkeepings:
         assert _counted(table.counts) == Counter(namespace for namespace, _ in table)
+
+
+def check_delays(state: State) -> None:
+    """The oldest due thing of each namespace is never missed, and nothing else is listed."""
+    due = {
+        each.generation: each
+        for each in state.resources.values()
+        if each.state not in (ResourceState.LIVE, ResourceState.ORPHANED) or each.key in state.blocked
+    }
+    for generation, resource in due.items():
+        if (delay := state.delays.rows.get(generation)) is None:
+            assert resource.claim is not None or resource in state.ready
+            assert state.first_due_ms(resource) == resource.due_ms
+        else:
+            assert delay.since_ms == (resource.first_due_ms or delay.since_ms)
+    unswept = (each for each in state.delays.rows if each not in due)
+    assert all(state.resources.of_generation(each).due_ms <= state.clock_ms for each in unswept)
+    groups = {each.group for each in state.delays.rows.values()}
+    assert sorted(state.delays.oldest()) == sorted(
+        min(each for each in state.delays.rows.values() if each.group == group) for group in groups
+    )
 
 
 def check_lease_indexes(state: State) -> None:

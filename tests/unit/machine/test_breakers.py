@@ -51,9 +51,9 @@ def test_open_breaker_blocks_only_its_handler(log: MachineDriver) -> None:
 
 def test_blocked_cleanups_do_not_count_as_overdue(log: MachineDriver) -> None:
     log.claim("other")
-    assert log.machine.summary().oldest_due_ms is not None
+    assert log.machine.oldest_claimable_age_ms(log.at_ms + 1) > 0
     log.one(OPEN)
-    assert log.machine.summary().oldest_due_ms is None
+    assert log.machine.oldest_claimable_age_ms(log.at_ms + 1) == 0
 
 
 def test_one_trial_runs_after_pause(log: MachineDriver) -> None:

@@ -171,19 +171,19 @@ def test_cleanups_take_turns_between_handlers(log: MachineDriver) -> None:
 
 
 def test_overdue_age_counts_only_claimable_cleanups(log: MachineDriver) -> None:
-    assert log.machine.summary().oldest_due_ms is None
+    assert log.machine.oldest_claimable_age_ms(log.at_ms + 1) == 0
     log.release(log.lease("r1", cleanup=file("a")).id)
     due_ms = log.at_ms
     log.advance(500)
     log.release(log.lease("r2", cleanup=file("b")).id)
-    assert log.machine.summary().oldest_due_ms == due_ms
+    assert log.machine.oldest_claimable_age_ms(due_ms + 600) == 600
     log.one(log.pausing())
-    assert log.machine.summary().oldest_due_ms is None, "a pause is no lateness of ours"
+    assert log.machine.oldest_claimable_age_ms(log.at_ms + 1) == 0, "a pause is no lateness of ours"
     log.one(log.resuming())
     log.one(log.holding("r1"))
-    assert log.machine.summary().oldest_due_ms == due_ms + 500
+    assert log.machine.oldest_claimable_age_ms(due_ms + 600) == 100
     log.claim("r2")
-    assert log.machine.summary().oldest_due_ms is None
+    assert log.machine.oldest_claimable_age_ms(log.at_ms + 1) == 0
 
 
 def test_the_summary_and_the_usage_add_up(log: MachineDriver) -> None:

@@ -153,11 +153,9 @@ def test_i9_quarantine_lasts_longest_ttl_from_resume(log: MachineDriver, resumed
     resume(log)
     log.advance(LONGEST_TTL_MS)
     assert log.machine.ready(1) == []
-    assert log.machine.summary().oldest_due_ms is None, "what may not be cleaned yet is not late"
     waits = refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
     assert waits.retry_after_ms == log.machine.quarantine_left_ms == 1
     log.advance(1)
-    assert log.machine.summary().oldest_due_ms == log.at_ms, "it is late from now on, not from before the disaster"
     assert [each.name for each in log.machine.ready(10)] == ["r"]
     accepted(log.one(log.claiming("r")), CleanupClaimed)
 

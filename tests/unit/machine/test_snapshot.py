@@ -103,7 +103,7 @@ def test_oldest_due_cleanup_survives_restore(log: MachineDriver) -> None:
     log.at_ms += 5_000
     log.release(late.id)
     for machine in (log.machine, restored(log.machine)):
-        assert machine.summary().oldest_due_ms == due_ms
+        assert machine.oldest_claimable_age_ms(due_ms + 600) == 600
         assert [each.name for each in machine.ready(10)] == ["made second", "made first"]
 
 
