@@ -46,6 +46,7 @@ PURGED_INODES_SHARE_MIN = 0.025
 EXPIRY_NOTICE_MS, EXPIRY_URGENT_MS, EXPIRY_CRITICAL_MS = 30 * DAY_MS, 7 * DAY_MS, DAY_MS
 BACKLOG_MS_MAX, OVERDUE_MS_MAX = 5 * MINUTE_MS, HOUR_MS
 """How long a thing may be due: if it only waits for its turn, and if something holds it back."""
+SILENT_MS_MAX = 5 * MINUTE_MS
 CLOCK_SPEED_MIN = 0.9
 """The alerts in deploy/prometheus have the same thresholds."""
 OVERDUE_ROWS_MAX = 250
@@ -291,7 +292,13 @@ def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     released = "was released, and cleanups wait for holders that may still come back"
-    fleet = machine.fleet_brake
+    fleet, cut_off = machine.fleet_brake, machine.cut_off_holders()
+
+    def severity(scope: str, since_ms: int, *, engaged: bool) -> Severity:
+        if scope in cut_off and clock_ms - since_ms >= SILENT_MS_MAX:
+            return Severity.CRITICAL
+        return Severity.WARNING if engaged else Severity.INFO
+
     if fleet is not None and (fleet.engaged or fleet.cleanups_not_before_ms > clock_ms):
         ends_ms = machine.fleet_brake_ends_ms if fleet.engaged else fleet.cleanups_not_before_ms
         state = f"is engaged: {fleet.reason}{machine.missing_holders().clause}" if fleet.engaged else released
@@ -299,7 +306,8 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             state += "; cleanups after expired leases are paused, for up to each namespace's limit"
         text = f"the brake of the whole fleet {state}{_ends(ends_ms, clock_ms)}"
         go_on = f"{RESUME} -A --release-brake" if fleet.engaged else ""
-        yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms)
+        rank = severity("", fleet.since_ms, engaged=fleet.engaged)
+        yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=rank)
     for each in machine.namespaces():
         if each.brake_engaged or each.cleanups_not_before_ms > clock_ms:
             ends_ms = machine.brake_ends_ms(each) if each.brake_engaged else each.cleanups_not_before_ms
@@ -311,7 +319,8 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
                 )
             text = f"the brake of namespace {each.name} {state}{_ends(ends_ms, clock_ms)}"
             go_on = f"{RESUME} -n {each.name} --release-brake" if each.brake_engaged else ""
-            yield Notice(Wait.BRAKE, text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms)
+            rank = severity(each.name, each.brake_since_ms, engaged=each.brake_engaged)
+            yield Notice(Wait.BRAKE, text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms, severity=rank)
 
 
 def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:

@@ -323,6 +323,23 @@ def count_missing(state: State, scope: str) -> Missing:
     return Missing(missing - exited, exited)
 
 
+def count_cut_off(state: State) -> dict[str, int]:
+    """The silent holders of each engaged brake, if a deployment or a scale-in cannot explain them.
+
+    A holder without a stream is silent after a kill, too. So such holders count only if no other renews any more.
+    """
+    scopes = {name: {name} for name in state.brake_missing}
+    if state.fleet_missing:
+        scopes[FLEET] = {name for name, _ in state.fleet_missing}
+    is_deserted, found = not (state.sessions.rows or any(state.renewers_with_leases.values())), {}
+    for scope, names in scopes.items():
+        if is_deserted or any(departures.losses(state, name).had_stream for name in names):
+            silent, exited = count_missing(state, scope)
+            if silent > exited or silent >= BrakeSettings().holders_min:
+                found[scope] = silent
+    return found
+
+
 def forget_namespace(state: State, name: str) -> None:
     """Drop what the brakes know about a namespace that is removed."""
     for holder in state.renewers.get(name, ()):

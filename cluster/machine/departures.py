@@ -88,8 +88,9 @@ def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: boo
     old = losses(state, name)
     if _is_recent(state, old):
         after_ms = max(min(after_ms, old.newcomers_after_ms), heard_ms - ROLLOUT_MS)
-    if (old.silent_ms, old.newcomers_after_ms) != (state.clock_ms, after_ms):
-        state.losses.put(name, replace(old, silent_ms=state.clock_ms, newcomers_after_ms=after_ms))
+        has_stream |= old.had_stream
+    if (new := replace(old, silent_ms=state.clock_ms, newcomers_after_ms=after_ms, had_stream=has_stream)) != old:
+        state.losses.put(name, new)
 
 
 def losses(state: State, scope: str) -> Losses:

@@ -333,6 +333,8 @@ class Losses(Record, frozen=True):
     """When the engaged brake last looked for replacements."""
     replaced_ms: int = 0
     """When it last ended because of them; 0: never."""
+    had_stream: bool = False
+    """One of the latest silent holders had a stream, whose close would have shown an exit. Only alerts depend on it."""
 
 
 class EndedSession(Record, frozen=True):

@@ -421,6 +421,10 @@ class Queries:
         """Whom a namespace's engaged brake waits for, or without a name the fleet's. It reads each of them."""
         return brakes.count_missing(self._state, namespace)
 
+    def cut_off_holders(self) -> dict[str, int]:
+        """See `brakes.count_cut_off`. The fleet's brake has the empty name, and may count the same holders again."""
+        return brakes.count_cut_off(self._state)
+
     def fleet_brake_holds(self, namespace: Namespace) -> bool:
         return brakes.fleet_holds(self._state, namespace)
 

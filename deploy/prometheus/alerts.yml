@@ -1,5 +1,7 @@
 # Alerts for Prometheus: name this file under `rule_files`. docs/reference/metrics.md describes the metrics.
 # The rules group by job, so scrape each cluster as a job of its own.
+# An alert is critical only if somebody must act tonight: holders cannot renew, data is at risk, or a disk is about to
+# fill. `garbagetruck status` and the console rank alike, by cluster/notices.py.
 groups:
   - name: garbagetruck
     rules:
@@ -24,11 +26,12 @@ groups:
           description: >-
             `garbagetruck status` names the nodes that are down; see why their pods do not run. If all are up, add them
             to the job.
+      # This rule and WithoutLeader wait long enough for the restart of a cluster that has one node.
       - alert: GarbageTruckMajorityDown
         expr: >-
           avg by (job) (up{job=~".*garbagetruck.*"} or (up and on (job, instance)
           last_over_time(garbagetruck_ready[1d]))) <= 0.5
-        for: 1m
+        for: 3m
         labels: {severity: critical}
         annotations:
           summary: "No majority of the nodes of {{ $labels.job }} answers"
@@ -45,7 +48,7 @@ groups:
           description: "Either all nodes are down, or Prometheus has lost its targets."
       - alert: GarbageTruckWithoutLeader
         expr: max by (job) (garbagetruck_server_has_leader) == 0
-        for: 30s
+        for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no leader: no lease is taken or renewed"
@@ -114,13 +117,25 @@ groups:
         annotations:
           summary: "Nodes of {{ $labels.job }} do not agree on the state, and clean nothing"
           description: docs/operations/node-failures.md says what to do before you resume cleanups.
+      # Five minutes are too long to wait for a turn, and an hour for anything else. A hold is somebody's decision.
+      # The reason may change at every attempt, so it is no label of the alert: that would restart `for`.
       - alert: GarbageTruckOrphansNotReclaimed
-        expr: max by (job) (garbagetruck_oldest_overdue_cleanup_seconds) > 300
+        expr: >-
+          max by (job, namespace) (
+            garbagetruck_overdue_seconds{reason!="hold"} > 3600
+            or garbagetruck_overdue_seconds{reason=~"due|sweep"} > 300
+            and on (job, instance) garbagetruck_server_is_leader == 1
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} has cleanups that have been due for {{ $value | humanizeDuration }}"
-          description: "`garbagetruck cleanup preview` says what they wait for."
+          summary: >-
+            Something in namespace {{ $labels.namespace }} of {{ $labels.job }} has been due for
+            {{ $value | humanizeDuration }}, and is not deleted
+          description: >-
+            It waits for:{{ range printf `group by (reason) (garbagetruck_overdue_seconds{job=%q,namespace=%q} > 300
+            and on (job, instance) garbagetruck_server_is_leader == 1)` $labels.job $labels.namespace | query }}
+            {{ .Labels.reason }};{{ end }} see `garbagetruck status` and docs/operations/stuck-cleanups.md.
       - alert: GarbageTruckDeadLetters
         expr: max by (job) (garbagetruck_cleanups{state="dead_letter"}) > 0
         for: 10m
@@ -129,18 +144,20 @@ groups:
           summary: "{{ $labels.job }} has {{ $value }} dead letters: they wait for an operator"
           description: docs/operations/stuck-cleanups.md says how to retry or settle them.
       - alert: GarbageTruckFleetNotHeard
-        expr: max by (job) (garbagetruck_fleet_brake_engaged) == 1
+        expr: max by (job) (garbagetruck_holders_cut_off) > 0
+        for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Most holders of {{ $labels.job }} went silent; their resources are not cleaned"
+          summary: "{{ $value }} holders of {{ $labels.job }} went silent without exiting, and may be cut off"
           description: >-
-            If their network is cut, wait. If they are gone for good, release the brake (docs/operations/brakes.md).
+            A brake keeps what they held, up to its limit. Mend their network. If they are gone for good, release the
+            brake (docs/operations/brakes.md).
       - alert: GarbageTruckBrakeEngaged
-        expr: max by (job) (garbagetruck_brakes_engaged) > 0
+        expr: max by (job) (garbagetruck_brakes_engaged + garbagetruck_fleet_brake_engaged) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The brake is engaged in {{ $value }} namespaces of {{ $labels.job }}: many holders went silent"
+          summary: "{{ $value }} brakes of {{ $labels.job }} are engaged: many holders went silent or were killed"
           description: >-
             What they held is deleted when the brake ends. `garbagetruck status` says when that is, and how to go on
             sooner. If they are only cut off and will not be back by then, pause cleanups.
@@ -224,6 +241,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is almost full: new leases are refused"
           description: Renewals and releases go on. Free some space; no restart is needed.
       # The trash counts as free while a floor purges it in time, that is, while at least half of the floor is free.
+      # A floor also keeps 5% of the inodes free, so the same holds for them.
       - alert: GarbageTruckStoreAlmostFull
         expr: >-
           min by (job, handler, store) (
@@ -232,11 +250,16 @@ groups:
               (garbagetruck_store_free_bytes + garbagetruck_trash_bytes) / garbagetruck_store_size_bytes >= 0.1
               and (garbagetruck_store_floor_bytes > 0) <= 2 * garbagetruck_store_free_bytes
             )
+            or garbagetruck_store_free_inodes / (garbagetruck_store_size_inodes > 0) < 0.1
+            unless (
+              garbagetruck_store_free_inodes / garbagetruck_store_size_inodes >= 0.025
+              and garbagetruck_store_floor_bytes > 0 and garbagetruck_trash_entries > 0
+            )
           )
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: "Store {{ $labels.store }} of {{ $labels.handler }} in {{ $labels.job }} has {{ $value | humanizePercentage }} free"
+          summary: "Store {{ $labels.store }} of {{ $labels.handler }} in {{ $labels.job }} has {{ $value | humanizePercentage }} of its space or inodes free"
           description: >-
             `garbagetruck status` shows how much its trash takes. Purge that (`garbagetruck trash purge --help`), give
             the handler a floor (`free_space_min`), or enlarge the disk.
@@ -295,7 +318,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The memory of {{ $labels.instance }} is almost used up: new leases are refused"
-          description: "Renewals and releases go on. Release leases, or give the nodes more memory, one by one."
+          description: >-
+            Renewals and releases go on, but a program cannot protect what it begins to use. Release leases, or give
+            the nodes more memory, one by one.
       # A full memory of keeps is normal. These two rules ask whether it covers two days (172800 seconds, 48 hours).
       # This one looks ahead, by the average rate of keeps and by that of the last hour.
       - alert: GarbageTruckKeepsFilling
@@ -357,7 +382,7 @@ groups:
       - alert: GarbageTruckGrantsFileInvalid
         expr: garbagetruck_grants_file_invalid == 1
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot use its grants file"
           description: >-
@@ -378,7 +403,7 @@ groups:
           description: "`garbagetruck status` names the grants and methods."
       - alert: GarbageTruckResourcesHeldByRefusal
         expr: max by (job) (garbagetruck_resources_held_by_refusal) > 0
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} keeps {{ $value }} resources because their holders were refused"
           description: "Mend the grant, and remove the holds once the holders are back (docs/operations/security.md)."
@@ -404,7 +429,13 @@ groups:
           description: "Replace it; no restart is needed (docs/operations/security.md)."
       - alert: GarbageTruckCredentialExpiresIn7Days
         expr: (garbagetruck_credential_expiry_timestamp_seconds - time()) < 7 * 86400
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.name }} expires within a week, or has expired"
+          description: "Replace it now; no restart is needed (docs/operations/security.md)."
+      - alert: GarbageTruckCredentialExpiresIn1Day
+        expr: (garbagetruck_credential_expiry_timestamp_seconds - time()) < 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.name }} expires within a day, or has expired"
           description: "Replace it now; no restart is needed (docs/operations/security.md)."

@@ -101,6 +101,17 @@ def store(free, *, floor=0, trash=0, failing="0+0x60"):
     return {f"garbagetruck_{name}{labels}": each for name, each in (series | {"trash_purge_failing": failing}).items()}
 
 
+def inodes(free, *, size=100, floor=0, trash_entries=0):
+    labels = '{job="prod",instance="n0",handler="file",store="uploads"}'
+    counts = {"store_free_inodes": free, "store_size_inodes": size, "trash_entries": trash_entries}
+    return store(50, floor=floor) | {f"garbagetruck_{name}{labels}": f"{each}+0x60" for name, each in counts.items()}
+
+
+def overdue(leads=1, **ages):
+    name = 'garbagetruck_overdue_seconds{{job="prod",instance="n0",namespace="shop",reason="{}"}}'
+    return history(leads=leads) | {name.format(reason): values for reason, values in ages.items()}
+
+
 def elections(changes, restarted=0):
     """All three nodes see the changes, and some of them were restarted seven minutes ago."""
     series = {}
@@ -157,7 +168,21 @@ def calls(code, values="0+50x60", *, reason="", method="Acquire", kind="unary"):
         ({"garbagetruck_handlers_file_invalid": "1+0x60"}, ["HandlersFileInvalid"]),
         ({f'garbagetruck_handlers_info{{digest="{each}"}}': "1+0x60" for each in "ab"}, ["HandlersDiffer"]),
         ({"garbagetruck_credential_expiry_timestamp_seconds": "2000000+0x60"}, ["CredentialExpiresIn30Days"]),
-        ({"garbagetruck_credential_expiry_timestamp_seconds": "60+0x60"}, ["CredentialExpiresIn7Days"]),
+        ({"garbagetruck_credential_expiry_timestamp_seconds": "200000+0x60"}, ["CredentialExpiresIn7Days"]),
+        (
+            {"garbagetruck_credential_expiry_timestamp_seconds": "60+0x60"},
+            ["CredentialExpiresIn7Days", "CredentialExpiresIn1Day"],
+        ),
+        (inodes(9), ["StoreAlmostFull"]),
+        (inodes(4, floor=5, trash_entries=7), []),
+        (inodes(2, floor=5, trash_entries=7), ["StoreAlmostFull"]),
+        (inodes(0, size=0), []),
+        (overdue(due="0+60x60"), ["OrphansNotReclaimed"]),
+        (overdue(due="0+60x60", leads=0), []),
+        (overdue(paused="0+60x60"), []),
+        (overdue(hold="9e7+60x60"), []),
+        (overdue(backoff="9000 stale " * 30, claim="stale 9000 " * 30), ["OrphansNotReclaimed"]),
+        (overdue(due="_x43 9e7 9e7 stale"), []),
         ({"garbagetruck_access_last_refusal_timestamp_seconds": "0+60x60"}, ["CallersRefused"]),
         ({f'garbagetruck_access_info{{digest="{each}"}}': "1+0x60" for each in "ab"}, ["GrantsDiffer"]),
         (keeps(used=69), []),
@@ -216,6 +241,22 @@ def test_a_new_rush_of_keeps_is_foreseen(tmp_path, bytes_a_minute, fires):
     series = {f"garbagetruck_keeps_{name}": values for name, values in series.items()}
     query = 'count(ALERTS{alertname="GarbageTruckKeepsFilling",alertstate="firing"})'
     evaluates(tmp_path, series, query, [{"labels": "{}", "value": 1}] * fires, at="80m")
+
+
+@pytest.mark.long
+def test_the_alert_on_overdue_things_names_the_reason(tmp_path):
+    series = [{"series": name, "values": values} for name, values in overdue(paused="3600+60x60").items()]
+    expected = {
+        "exp_labels": {"job": "prod", "namespace": "shop", "severity": "warning"},
+        "exp_annotations": {
+            "summary": "Something in namespace shop of prod has been due for 1h 30m 0s, and is not deleted",
+            "description": "It waits for: paused; see `garbagetruck status` and docs/operations/stuck-cleanups.md.",
+        },
+    }
+    alert = {"eval_time": "30m", "alertname": "GarbageTruckOrphansNotReclaimed", "exp_alerts": [expected]}
+    case = {"interval": "1m", "input_series": series, "alert_rule_test": [alert]}
+    (tmp_path / "case.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case]}))
+    promtool("test", "rules", tmp_path / "case.yml")
 
 
 def evaluates(folder, series, query, expected, at="45m"):
