@@ -37,7 +37,7 @@ class Sums:
             yield f"In these rows: {'; '.join(text for text, count in parts.items() if count)}."
 
 
-def size_words(outcome: str, removed_bytes: int | None, *, is_trashed: bool) -> str:
+def size_words(outcome: str, removed_bytes: int | None, *, is_trashed: bool = False) -> str:
     if removed_bytes is None:
         return "unknown" if outcome in MAY_HAVE_REMOVED else ""
     return format_bytes(removed_bytes) + (" to the trash" if is_trashed else "")

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.observe.console.history import ended
-from garbagetruck.cluster.observe.console.pages import STATES, cleanup_problems
+from garbagetruck.cluster.observe.console.pages import STATES, cleanup_problems, overdue
 from garbagetruck.cluster.observe.console.rendering import link, resource_link
 from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Context, ListPart, Visit, sizes
 
@@ -89,4 +89,4 @@ async def namespaces(visit: Visit) -> Context:
 async def namespace(visit: Visit) -> Context:
     ((name, found),) = (await visit.namespaces()).rows
     status = (await visit.call("ClusterService.GetStatus")).status.cleanup
-    return {"it": found, "problems": cleanup_problems(status, name)}
+    return {"it": found, "problems": cleanup_problems(status, name), "overdue": overdue(status, name)}

@@ -8,10 +8,9 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import HOUR_MS
-from garbagetruck.base.waits import REPEATED, EndedBy, Wait, ended_by
+from garbagetruck.base.waits import EndedBy, Wait, ended_by
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import ended
@@ -20,12 +19,13 @@ from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, GLANCE_ROW
 from garbagetruck.v1 import event_pb2, resource_pb2
 
 HOLDERS_COMPARED_MAX = 1_000
-OVERDUE_MS_MAX = 300_000
+OVERDUE_MS_MIN = 60_000
+"""What has been due for less is normal work."""
 LATELY_MS = HOUR_MS
 """How far back the first page looks for a grant that sees a part. The storage reads all rows to find that part."""
 WITHIN_DEFAULT = "7d"
 
-BRAKED = "What the silent holders used is safe for now. Mend their network, or release the brake if they are gone."
+BRAKED = "What they used is safe for now. Release the brake only if they are gone, and not merely cut off."
 NOTICES = {
     Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
@@ -42,7 +42,7 @@ NOTICES = {
     ),
     Wait.DEAD_LETTER: (
         "Some cleanups have failed for good",
-        "A dead letter is a cleanup that has failed for good, so its target may still exist.",
+        "A dead letter is not tried again by itself, so its target may still exist.",
     ),
     Wait.CONTAINS_KEPT: (
         "Some orphans stay, because they contain a keep",
@@ -58,7 +58,9 @@ NOTICES = {
 OF_BRAKES, OF_HANDLERS = ended_by(EndedBy.BRAKE), ended_by(EndedBy.HANDLER)
 ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
 ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
-LEVELS = ("bad", "warn", "note")
+LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
+"""The class in the style sheet for each severity, the worst first."""
+VIEWS = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed"}
 EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
     "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),
@@ -79,6 +81,17 @@ class Problem(NamedTuple):
     link: str
     label: str
     meaning: str = ""
+    kind: str = ""
+
+
+class Overdue(NamedTuple):
+    """A row of `CleanupStatus.overdue`."""
+
+    level: str
+    namespace: str
+    reason: str
+    age_ms: int
+    link: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,10 +144,16 @@ WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE
 
 def problems(status: Any) -> list[Problem]:
     """What is wrong according to a `ClusterStatus`, the worst first."""
+    told = [each for each in cleanup_problems(status.cleanup) if each.kind != Wait.UNKNOWN_HANDLER]  # also a warning
+    return sorted(cluster_problems(status) + told, key=_rank)
+
+
+def cluster_problems(status: Any) -> list[Problem]:
     title = "The cluster needs attention" if status.leader_id else "The cluster has no leader"
-    level = "warn" if status.leader_id else "bad"
-    found = [Problem(level, title, each, "/cluster", "Show the cluster") for each in status.warnings]
-    return sorted(found + cleanup_problems(status.cleanup), key=lambda each: LEVELS.index(each.level))
+    levels = {each: "bad" if each in status.critical_warnings else "warn" for each in status.warnings}
+    return sorted(
+        (Problem(level, title, text, "/cluster", "Show the cluster") for text, level in levels.items()), key=_rank
+    )
 
 
 def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
@@ -145,31 +164,53 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
             continue
         title, meaning = NOTICES.get(each.kind, ("Cleanups are held back", ""))
         action, label = ACTIONS.get(each.kind, ("", ""))
-        level = "bad" if each.kind in OF_BRAKES else "note" if each.kind in REPEATED else "warn"
         if action and each.go_on:
             way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
         elif each.kind in OF_HANDLERS:
             way = link("/handlers", name=each.handler), "Show the handler"
         elif each.kind == "finds_nothing":
-            way = link("/events", ns=each.namespace, type="cleanup done"), "Show the targets"
+            way = link("/history", ns=each.namespace), "Show the targets"
         else:
-            view = "dead letter" if each.kind == Wait.DEAD_LETTER else "due"
-            way = link("/cleanups", ns=each.namespace, view=view), "Show the cleanups"
-        found.append(Problem(level, title, each.description, *way, meaning if each.go_on or not action else ""))
-    if status.oldest_overdue_ms > OVERDUE_MS_MAX:
-        late = f"one has been due for {format_remaining(status.oldest_overdue_ms)}, so its target still takes up space"
-        found.append(Problem("warn", "Cleanups are late", late, "/cleanups?view=due", "Show what they wait for"))
-    return sorted(found, key=lambda each: LEVELS.index(each.level))
+            way = _waiting(each.namespace, each.kind), "Show the cleanups"
+        meaning = meaning if each.go_on or not action else ""
+        found.append(Problem(_level(each), title, each.description, *way, meaning, each.kind))
+    return sorted(found, key=_rank)
+
+
+def overdue(status: Any, namespace: str = "") -> list[Overdue]:
+    """How long the oldest things of a `CleanupStatus` have been due and not deleted, the worst first."""
+    return [
+        Overdue(_level(each), each.namespace, each.reason, each.age_ms, _waiting(each.namespace, each.reason))
+        for each in status.overdue
+        if each.age_ms >= OVERDUE_MS_MIN and namespace in ("", each.namespace)
+    ]
+
+
+def _waiting(namespace: str, reason: str) -> str:
+    """The address of the list that has the cleanups that wait for this reason."""
+    return link("/cleanups", ns=namespace, view=VIEWS.get(reason, "due"))
+
+
+def _level(ranked: Any) -> str:
+    """The API ranks what the console shows, so that it agrees with `status` and the alerts."""
+    return LEVELS.get(ranked.severity, "warn")
+
+
+def _rank(each: Problem | Overdue) -> int:
+    return list(LEVELS.values()).index(each.level)
 
 
 async def now(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
     since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
+    found, late = problems(status), overdue(status.cleanup)
     return {
         "status": status,
         "roots": sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes),
-        "problems": problems(status),
+        "problems": found,
+        "overdue": late,
+        "worst": min((*found, *late), key=_rank, default=None),
         "curves": visit.curves.values(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
         "cleaned": await ended(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms) if _may_read(visit) else None,
@@ -190,7 +231,7 @@ async def cleanups(visit: Visit) -> Context:
     if view and view not in SECTIONS:
         raise invalid("view", f"must be one of {', '.join(SECTIONS)}")
     limit, after = (ROWS_MAX, visit.get("after")) if view else (GLANCE_ROWS_MAX, "")
-    period = {"within_ms": visit.duration_ms("within", WITHIN_DEFAULT)} if view == "coming" else {}
+    period: Context = {"within_ms": visit.duration_ms("within", WITHIN_DEFAULT)} if view == "coming" else {}
     listings = {}
     for key in [view] if view else OVERVIEW:
         each = SECTIONS[key]
@@ -206,7 +247,9 @@ async def cleanups(visit: Visit) -> Context:
         "sections": SECTIONS,
         "listings": listings,
         "totals": {key: sum(sizes(namespaces, *SECTIONS[key].counts).values()) for key in OVERVIEW},
-        "problems": [each for each in cleanup_problems(status.cleanup, visit.get("ns")) if "=dead" not in each.link],
+        "problems": [
+            each for each in cleanup_problems(status.cleanup, visit.get("ns")) if each.kind != Wait.DEAD_LETTER
+        ],
     }
 
 
@@ -233,9 +276,9 @@ async def handlers(visit: Visit) -> Context:
 def _state_of(handler: Any) -> tuple[str, str]:
     """The worst that is true of a handler, with its level."""
     states = (
-        (not handler.kind, "not configured", "bad"),
-        (handler.disabled_because, "disabled", "bad"),
-        (any(each.contested for each in handler.workers), "host id used twice", "bad"),
+        (not handler.kind, "not configured", "warn"),
+        (handler.disabled_because, "disabled", "warn"),
+        (any(each.contested for each in handler.workers), "host id used twice", "warn"),
         (handler.breaker_open, "breaker open", "warn"),
         (handler.kind == "worker" and not handler.worker_count, "no worker", "warn" if handler.waiting else "note"),
         (handler.waiting_for_worker, "lacks workers", "warn"),
@@ -321,7 +364,16 @@ async def cluster(visit: Visit) -> Context:
         (each.expires_wall_ms, node.id, each.name) for node in status.nodes for each in node.access.expiries
     )
     by_id = {each.id: each for each in members}
-    return {"status": status, "members": by_id, "copies": copies, "why_not": why_not, "expiries": expiries}
+    held_back = [each.level for each in cleanup_problems(status.cleanup) if each.kind != "finds_nothing"]
+    return {
+        "problems": cluster_problems(status),
+        "held_back": held_back,
+        "status": status,
+        "members": by_id,
+        "copies": copies,
+        "why_not": why_not,
+        "expiries": expiries,
+    }
 
 
 async def events(visit: Visit) -> Context:

@@ -140,7 +140,7 @@ def _cause(row: Any) -> str:
 
 def _removed(row: Any) -> str:
     size = row.removed_bytes if row.HasField("removed_bytes") else None
-    return history.size_words(named(row, "outcome"), size, is_trashed=bool(row.trash_until_wall_ms))
+    return history.size_words(named(row, "outcome"), size)
 
 
 def _item(seen: Any, name: str) -> str:

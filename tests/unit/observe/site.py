@@ -7,9 +7,10 @@ from urllib.parse import urlencode
 import aiohttp
 from yarl import URL
 
+from garbagetruck.cluster.observe.console.visit import Visit
 from garbagetruck.cluster.observe.http import HttpServer
 from garbagetruck.cluster.observe.metrics import NodeMetrics
-from garbagetruck.v1 import lease_pb2
+from garbagetruck.v1 import lease_pb2, namespace_pb2
 from tests.unit.api.stand import stand
 from tests.unit.observe.node import a_node
 
@@ -88,6 +89,23 @@ class Site:
 
     def resource(self, name):
         return self.machine.resource("default", name)
+
+
+def change_answers(monkeypatch, method, change):
+    call = Visit.call
+
+    async def changed(visit, name, **fields):
+        answer = await call(visit, name, **fields)
+        if name == method:
+            change(answer)
+        return answer
+
+    monkeypatch.setattr(Visit, "call", changed)
+
+
+async def add_namespace(site, name, token="", **settings):
+    request = namespace_pb2.NamespaceServiceSetRequest(namespace=name, **settings)
+    await site.api.server.invoke("NamespaceService.Set", request, token=token)
 
 
 @asynccontextmanager

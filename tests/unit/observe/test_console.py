@@ -65,7 +65,7 @@ async def test_pages_work_without_leader_or_storage(site):
     site.facts = {"not_ready": ("no leader is known",)}
     for path in PAGES:
         page = await site.get(path)
-        assert (page.status, "out of date: no leader is known" in page.text) == (200, True)
+        assert (page.status, "out of date" in page.text, page.text.count("no leader is known")) == (200, True, 1), path
     assert (await site.get("/")).text.startswith("The cluster has no leader")
     assert "the storage is down" in (await site.get("/cluster")).text
     assert (await site.get("/do/pause")).status == 503

@@ -13,16 +13,11 @@ from garbagetruck.v1 import namespace_pb2
 from tests.support.console import GRANTS, TOKENS
 from tests.support.orphans import claim, orphan
 from tests.unit.api.stand import closed
-from tests.unit.observe.site import PAGES, served
+from tests.unit.observe.site import PAGES, add_namespace, served
 
 
 def fill(site, count):
     site.api.gateway.apply(*(AcquireLease(1_000, "default", "", f"l{n}", f"r{n}", "h", 600_000) for n in range(count)))
-
-
-async def add_namespace(site, name, token="", **settings):
-    request = namespace_pb2.NamespaceServiceSetRequest(namespace=name, **settings)
-    await site.api.server.invoke("NamespaceService.Set", request, token=token)
 
 
 async def all_pages(site, path):

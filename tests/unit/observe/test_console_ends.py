@@ -15,19 +15,7 @@ from garbagetruck.cluster.observe.console.rendering import moment
 from garbagetruck.cluster.observe.console.visit import Visit
 from garbagetruck.v1 import cluster_pb2, history_pb2, resource_pb2
 from tests.support.orphans import claim, dead_letter, orphan, trashed
-from tests.unit.observe.site import PAGES, Page
-
-
-def change_answers(monkeypatch, method, change):
-    call = Visit.call
-
-    async def changed(visit, name, **fields):
-        answer = await call(visit, name, **fields)
-        if name == method:
-            change(answer)
-        return answer
-
-    monkeypatch.setattr(Visit, "call", changed)
+from tests.unit.observe.site import PAGES, Page, change_answers
 
 
 async def rows_of(site, path):

@@ -1,5 +1,6 @@
 """What the console says first is true, samples are labelled, and its commands work as printed."""
 
+import html
 import re
 import shlex
 
@@ -8,11 +9,15 @@ import pytest
 from garbagetruck.cluster.machine.operations import OpenBreaker, PauseCleanups
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console import actions
-from garbagetruck.v1 import resource_pb2
+from garbagetruck.v1 import cluster_pb2, resource_pb2
 from tests.support.console import GRANTS, TOKENS
-from tests.support.orphans import orphan
+from tests.support.orphans import dead_letter, orphan
+from tests.unit.observe.node import a_node
+from tests.unit.observe.site import Page
+from tests.unit.observe.site import add_namespace
+from garbagetruck.base.units import DAY_MS
 from tests.unit.api.stand import closed
-from tests.unit.observe.site import served
+from tests.unit.observe.site import change_answers, served
 
 
 async def pause(site):
@@ -38,6 +43,75 @@ async def test_status_pages_mention_blocked_cleanups(site, stop, title):
     await stop(site)
     assert (await site.get("/")).text.startswith(title)
     assert "cleanups are held back" in (await site.get("/cluster")).text
+
+
+def headline(page):
+    return re.search('<h1 class="verdict (\\w+)">(.*?)</h1>', page.body).groups()
+
+
+def ranks(page):
+    return re.findall(r'class="badge \w+">(critical|warning|info)<', page.body)
+
+
+@pytest.mark.parametrize(
+    ("severities", "shown", "verdict"),
+    [
+        (["info", "critical", ""], ["critical", "warning", "info"], ("bad", "Somebody must act now")),
+        (["info", "warning"], ["warning", "info"], ("warn", "Something needs attention, but can wait")),
+        (["info"], ["info"], ("note", "Nothing needs attention")),
+        ([], [], ("good", "All well")),
+    ],
+)
+async def test_the_api_ranks_the_notices_and_the_headline(site, monkeypatch, severities, shown, verdict):
+    notices = [cluster_pb2.CleanupNotice(kind="brake", description="braked", severity=each) for each in severities]
+    change_answers(monkeypatch, "ClusterService.GetStatus", lambda it: it.status.cleanup.held_back.extend(notices))
+    page = await site.get("/")
+    assert (ranks(page), headline(page)) == (shown, verdict)
+
+
+@pytest.mark.parametrize("path", ["/", "/cluster"])
+async def test_full_disk_is_critical_and_comes_first(site, path):
+    site.api.peers.unreachable = {"n3"}
+    site.api.peers.own = lambda: a_node(storage_low=True)
+    page = await site.get(path)
+    assert re.search("critical the disk of n1 is almost full.* warning n3 .* does not answer", page.text)
+
+
+async def test_first_page_says_nothing_twice(site):
+    await add_namespace(site, "media")
+    for name in "default", "media":
+        await site.confirm(await site.get(f"/do/pause?ns={name}"))
+    site.api.peers.unreachable = {"n2", "n3"}
+    page = await site.get("/")
+    shown = Page(page, page.body.partition("<main")[2].partition('class="tiles"')[0]).text
+    sentences = [each.strip() for each in re.split(r"[.:] ", shown)]
+    assert (shown.count(headline(page)[1]), shown.count("needs attention") <= 1) == (1, True)
+    assert sentences.count("No deletion begins there until somebody resumes") == 1
+
+
+async def test_overdue_things_are_shown_by_namespace_and_reason(site):
+    await add_namespace(site, "media")
+    await orphan(site.api, "failed", "failed")
+    dead_letter(site.api, "failed")
+    await site.confirm(await site.get("/do/pause?ns=media"))
+    await site.lease("film", namespace="media", release=True)
+    site.wait(2_001)
+    assert "nothing is overdue" in (await site.get("/")).text
+    site.wait(DAY_MS)
+    now, media = await site.get("/"), await site.get("/namespaces/media")
+    assert "warning default 1d waits for an operator" in now.text
+    assert ("media 1d waits for a pause to end" in now.text, "nothing is overdue" in now.text) == (True, False)
+    assert ("media 1d waits for a pause" in media.text, "waits for an operator" in media.text) == (True, False)
+    lists = re.findall('href="([^"]+)">Show them', now.body)
+    found = [(await site.get(html.unescape(each))).links("/r/") for each in lists]
+    assert sorted(found) == [["/r/default/failed"], ["/r/media/film"]]
+
+
+async def test_late_cleanups_raise_the_headline_without_a_notice(site):
+    await orphan(site.api, "a", "a")
+    site.wait(DAY_MS)
+    page = await site.get("/")
+    assert (page.text.startswith("Cleanups are late"), headline(page)[0], ranks(page)) == (True, "warn", ["warning"])
 
 
 async def hold(site):
