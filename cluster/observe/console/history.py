@@ -21,6 +21,8 @@ from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, ROWS_MAX, 
 from garbagetruck.v1 import cleanup_pb2, event_pb2, history_pb2, resource_pb2
 
 SEARCH_S_MAX = 5.0
+GLANCE_S_MAX = 0.5
+"""How long other pages search the history."""
 WHOLE_DAY = re.compile(r"today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2}", re.IGNORECASE)
 LABELS = {
     "target": "Path contains",
@@ -33,7 +35,7 @@ LABELS = {
 }
 """What the form calls the fields that an error can name."""
 STORAGE_FAILURES = ("STORAGE_ABSENT", "STORAGE_AWAY", "STORAGE_REFUSED")
-NOT_RECORDING = "it has recorded nothing yet; if that lasts, storage.history_retention is 0, or the page Now says why"
+NOT_RECORDING = "The history has recorded nothing yet; if that lasts, check storage.history_retention and the notices"
 CLEANED = (resource_pb2.RESOURCE_STATE_CLEANED,)
 OUTCOMES = {
     event_pb2.CLEANUP_OUTCOME_DELETED: history_pb2.HISTORY_OUTCOME_DELETED,
@@ -141,17 +143,19 @@ async def ended(
     """
     try:
         async with asyncio.timeout(None if for_s else ANSWER_WAIT_S):
-            found = await _lasting(visit, namespace, limit, "", for_s, {"since_wall_ms": floor_ms} | filters)
+            found = await _lasting(
+                visit, namespace, limit, "", for_s or GLANCE_S_MAX, {"since_wall_ms": floor_ms} | filters
+            )
         if found.rows or found.part.answer.history_since_wall_ms:
             return found
         failure = NOT_RECORDING
     except TimeoutError:
-        failure = "the storage took too long for this page; the page History waits longer"
+        failure = "The history took too long for this page, and the page History waits longer"
     except CallError as error:
         if error.answer.reason not in STORAGE_FAILURES:
             raise
         is_absent = error.answer.reason == "STORAGE_ABSENT"
-        failure = "" if is_absent else error.message.removeprefix("the history cannot be read: ")
+        failure = "" if is_absent else error.message
     latest = None if any(filters.values()) else await _latest(visit, namespace, limit)
     return replace(latest or await _recent(visit, namespace, limit, "", for_s, filters), failure=failure)
 

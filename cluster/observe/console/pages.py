@@ -297,19 +297,15 @@ async def resource(visit: Visit) -> Context:
 
 
 async def _story(visit: Visit) -> Any:
-    """What the cluster knows of a name. A name that it has forgotten leads to the history, if that has it."""
+    """What the cluster knows of a name. A name that it has forgotten leads to the history, if that may have it."""
     namespace, name = visit.get("ns"), visit.get("name")
     try:
         return await visit.call("ResourceService.Explain", namespace=namespace, resource=name)
     except CallError as error:
         if error.answer.reason in ("RESOURCE_NOT_FOUND", "NAMESPACE_NOT_FOUND"):
-            chosen = (
-                namespace if error.answer.reason == "RESOURCE_NOT_FOUND" else ""
-            )  # the history outlives a namespace
-            if any(
-                each.namespace == namespace
-                for each in (await ended(visit, chosen, GLANCE_ROWS_MAX, resource=name)).rows
-            ):
+            chosen = namespace if error.answer.reason == "RESOURCE_NOT_FOUND" else ""  # the history outlives namespaces
+            found = await ended(visit, chosen, GLANCE_ROWS_MAX, resource=name)
+            if found.part.more or found.failure or any(each.namespace == namespace for each in found.rows):
                 raise web.HTTPSeeOther(link("/history", ns=chosen, resource=name)) from None
         raise
 

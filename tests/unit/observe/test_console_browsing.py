@@ -9,7 +9,6 @@ from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
 from garbagetruck.cluster.observe.console import browsing, visit
 from garbagetruck.cluster.observe.console.rendering import templates
-from garbagetruck.v1 import namespace_pb2
 from tests.support.console import GRANTS, TOKENS
 from tests.support.orphans import claim, orphan
 from tests.unit.api.stand import closed

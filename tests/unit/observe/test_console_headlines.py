@@ -6,18 +6,16 @@ import shlex
 
 import pytest
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.operations import OpenBreaker, PauseCleanups
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console import actions
 from garbagetruck.v1 import cluster_pb2, resource_pb2
 from tests.support.console import GRANTS, TOKENS
 from tests.support.orphans import dead_letter, orphan
-from tests.unit.observe.node import a_node
-from tests.unit.observe.site import Page
-from tests.unit.observe.site import add_namespace
-from garbagetruck.base.units import DAY_MS
 from tests.unit.api.stand import closed
-from tests.unit.observe.site import change_answers, served
+from tests.unit.observe.node import a_node
+from tests.unit.observe.site import Page, add_namespace, change_answers, served
 
 
 async def pause(site):

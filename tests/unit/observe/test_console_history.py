@@ -82,6 +82,8 @@ async def test_i13_partial_search_does_not_say_that_nothing_matches(site, record
     while page.links("after="):
         page = await site.get(page.links("after=")[0])
     assert names(page) == ["wanted"]
+    monkeypatch.setattr(history, "GLANCE_S_MAX", 1e-9)
+    assert (await site.get("/r/default/wanted")).status == 200, "its row must not lead to 'not found'"
 
 
 @pytest.mark.parametrize(
@@ -123,14 +125,14 @@ async def test_unreadable_history_is_not_called_empty(site, recorded, monkeypatc
 
     await orphan(site.api, "a", "a")
     delete(site, "a")
-    assert "it has recorded nothing yet" in (await site.get("/history")).text
+    assert "has recorded nothing yet" in (await site.get("/history")).text
     monkeypatch.setattr(recorded.history, "extent", damaged)
     page = await site.get("/history")
-    assert ("The history cannot be read: bad line" in page.text, names(page)) == (True, ["a"])
+    assert ("history cannot be read: bad line" in page.text, names(page)) == (True, ["a"])
     monkeypatch.setattr(recorded.history, "extent", asyncio.Event().wait)
     monkeypatch.setattr(history, "ANSWER_WAIT_S", 0.01)
     page = await site.get("/")
-    assert ("The history cannot be read" in page.text, names(page)) == (True, ["a"])
+    assert ("history gave no answer" in page.text, names(page)) == (True, ["a"])
 
 
 async def test_tenant_sees_only_its_rows(tmp_path):
