@@ -29,7 +29,7 @@ BRAKED = "What they used is safe for now. Release the brake only if they are gon
 NOTICES = {
     Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
-    Wait.RESTORED: ("The cluster was restored", "Nothing is deleted yet. Let your programs lease again what they use."),
+    Wait.RESTORED: ("The cluster was restored", "What waits is safe. Let your programs lease again what they use."),
     Wait.PAUSED: ("Cleanups are paused", "No deletion begins there until somebody resumes."),
     Wait.BREAKER: (
         "A handler keeps failing",
@@ -60,7 +60,9 @@ ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "C
 ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
 LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
 """The class in the style sheet for each severity, the worst first."""
-VIEWS = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed"}
+VIEWS = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
+VIEWS |= {Wait.CONTAINS_KEPT: "orphaned", Wait.SWEEP: "orphaned", Wait.HOLD: "", Wait.HOLDER_REFUSED: ""}
+"""Which list has the cleanups that wait for a reason, if they are not simply due. What is held may be in any state."""
 EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
 STATES = {
     "live": (resource_pb2.RESOURCE_STATE_LIVE, ""),

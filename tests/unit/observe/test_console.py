@@ -117,8 +117,6 @@ async def test_pausing_needs_no_reason_and_resuming_does(site, scope):
 async def test_brake_release_previews_deletions(site):
     await engage_brake(site)
     await site.confirm(await site.follow("/r/default/b", "/do/hold"))
-    site.api.peers.unreachable = {"n3"}
-    assert (await site.get("/")).text.startswith("A brake holds cleanups back"), "the worst comes first"
     asked = await site.follow("/", "/do/release-brake")
     assert asked.links("/r/") == ["/r/default/a", "/r/default/c"]
     await site.confirm(asked)

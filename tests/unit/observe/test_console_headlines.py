@@ -7,12 +7,13 @@ import shlex
 import pytest
 
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.operations import OpenBreaker, PauseCleanups
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import OpenBreaker, PauseCleanups, ReportCleanup
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console import actions
 from garbagetruck.v1 import cluster_pb2, resource_pb2
 from tests.support.console import GRANTS, TOKENS
-from tests.support.orphans import dead_letter, orphan
+from tests.support.orphans import claim, dead_letter, orphan
 from tests.unit.api.stand import closed
 from tests.unit.observe.node import a_node
 from tests.unit.observe.site import Page, add_namespace, change_answers, served
@@ -26,6 +27,10 @@ async def brake(site):
     for name in "abc":
         await site.lease(name, holder=name, ttl_ms=1_000, renewed=True)
     site.wait(1_001)
+
+
+async def hold(site):
+    await site.api.resources.Hold(resource_pb2.HoldRequest(resource="a", reason="audit"))
 
 
 async def breaker(site):
@@ -97,12 +102,31 @@ async def test_overdue_things_are_shown_by_namespace_and_reason(site):
     assert "nothing is overdue" in (await site.get("/")).text
     site.wait(DAY_MS)
     now, media = await site.get("/"), await site.get("/namespaces/media")
-    assert "warning default 1d waits for an operator" in now.text
-    assert ("media 1d waits for a pause to end" in now.text, "nothing is overdue" in now.text) == (True, False)
-    assert ("media 1d waits for a pause" in media.text, "waits for an operator" in media.text) == (True, False)
-    lists = re.findall('href="([^"]+)">Show them', now.body)
-    found = [(await site.get(html.unescape(each))).links("/r/") for each in lists]
-    assert sorted(found) == [["/r/default/failed"], ["/r/media/film"]]
+    assert "default 1d warning waits for an operator" in now.text
+    assert ("media 1d warning waits for a pause to end" in now.text, "nothing is overdue" in now.text) == (True, False)
+    assert ("media 1d warning waits for a pause" in media.text, "waits for an operator" in media.text) == (True, False)
+
+
+async def fail(site):
+    site.api.gateway.apply(ReportCleanup("default", "a", claim(site.api, "a").token, ReportResult.FAILED, "no", DAY_MS))
+
+
+async def give_up(site):
+    dead_letter(site.api, "a")
+
+
+async def hold_dead_letter(site):
+    await give_up(site)
+    await hold(site)
+
+
+@pytest.mark.parametrize("stop", [pause, breaker, hold, fail, give_up, hold_dead_letter])
+async def test_overdue_row_links_to_the_things_that_wait(site, stop):
+    await orphan(site.api, "a", "a")
+    await stop(site)
+    site.wait(120_000)
+    (address,) = re.findall('href="([^"]+)">Show them', (await site.get("/")).body)
+    assert (await site.get(html.unescape(address))).links("/r/") == ["/r/default/a"]
 
 
 async def test_late_cleanups_raise_the_headline_without_a_notice(site):
@@ -110,10 +134,6 @@ async def test_late_cleanups_raise_the_headline_without_a_notice(site):
     site.wait(DAY_MS)
     page = await site.get("/")
     assert (page.text.startswith("Cleanups are late"), headline(page)[0], ranks(page)) == (True, "warn", ["warning"])
-
-
-async def hold(site):
-    await site.api.resources.Hold(resource_pb2.HoldRequest(resource="a", reason="audit"))
 
 
 @pytest.mark.parametrize("stop", [hold, pause])
