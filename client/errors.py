@@ -307,6 +307,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "SESSION_NOT_FOUND": SessionNotFound,
         "RESOURCE_NOT_FOUND": ResourceNotFound,
         "GONE": Gone,
+        "TICKET_LOST": PreconditionFailed,
         "NAMESPACE_NOT_FOUND": NamespaceNotFound,
         "HOLD_NOT_FOUND": HoldNotFound,
         "CLEANUP_NOT_FOUND": CleanupNotFound,

@@ -7,15 +7,16 @@ a fork and at the program's end. With an open block it never closes (I15).
 import atexit
 import os
 import threading
+from collections import OrderedDict
 
 from typing_extensions import override
 
+from garbagetruck.client.calls.keeps import Kept, Key
 from garbagetruck.client.connection.process import FORKED, PROCESS, is_forked
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TemporaryCalls
 from garbagetruck.client.temporary.blocks import FORKED_IN_BLOCK, Temporary
-from garbagetruck.client.temporary.keeps import Keeps
 from garbagetruck.client.temporary.leasing import Leasing
 
 VARIABLES = tuple(
@@ -31,7 +32,7 @@ class SharedClient(TemporaryCalls):
         self._lock = threading.RLock()
         self._trucks: dict[tuple[object, ...], SyncTruck] = {}
         """By what decides whom a new client calls. An outdated one stays while it has blocks."""
-        self._keeps: tuple[object, Keeps] | None = None
+        self._keeps: tuple[object, OrderedDict[Key, Kept]] | None = None
         """Those of the latest client, with its key."""
         self._has_hooks = False
 
@@ -45,8 +46,8 @@ class SharedClient(TemporaryCalls):
                 self.close_idle()
                 self._trucks[key] = connect_sync().open()
                 if self._keeps is None or self._keeps[0] != key:
-                    self._keeps = (key, Keeps())
-                self._trucks[key].wrapped.leasing.keeps = self._keeps[1]
+                    self._keeps = (key, OrderedDict())
+                self._trucks[key].wrapped.keeps.latest = self._keeps[1]
                 self._add_hooks()
             leasing = self._trucks[key].wrapped.leasing
             leasing.blocks.add(block)

@@ -49,7 +49,7 @@ SILENCE_S_MAX = 30.0
 """The API promises a response every 10 seconds; after this long without one the stream is taken for broken."""
 
 
-@hiding("attach", "leasing", "note_release", "register_anew")
+@hiding("attach", "keeps", "leasing", "note_release", "register_anew")
 class Truck(Leases, TemporaryCalls, Openable):
     """A client for one namespace of a cluster. Use it on the event loop on which it was entered."""
 
@@ -86,7 +86,9 @@ class Truck(Leases, TemporaryCalls, Openable):
 
     def in_namespace(self, name: str) -> "Truck":
         """Return a client for another namespace that shares this connection. Do not enter it."""
-        return Truck(Caller(self._caller.connection, name, self._caller.timeout_s))
+        other = Truck(Caller(self._caller.connection, name, self._caller.timeout_s))
+        other.keeps = self.keeps
+        return other
 
     def session(self, *, holder: str = "", ttl: Duration = 10.0, resume: bool = False) -> Session:
         """A heartbeat for any number of leases. Opened by `async with`, which raises what `Sessions.open` raises.

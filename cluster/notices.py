@@ -278,16 +278,29 @@ def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         reason = sentences.read_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
         yield Notice(Wait.PAUSED, text, f"{LIST} -A", f"{RESUME} -A")
-    left_ms = machine.quarantine_left_ms
-    if left_ms is not None:
-        text = "the cluster was restored, so cleanups wait for holders that the backup may lack"
-        ends_ms = 0 if machine.cleanups_paused else machine.clock_ms + left_ms
-        ends = _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
-        yield Notice(Wait.RESTORED, text + ends, f"{LIST} -A", ends_ms=ends_ms)
+    yield from _waits_after_restore(machine, clock_ms)
     for each in machine.namespaces():
         if each.paused:
             text = f"cleanups are paused in namespace {each.name}: {each.pause_reason or 'no reason given'}"
             yield Notice(Wait.PAUSED, text, f"{LIST} -n {each.name}", f"{RESUME} -n {each.name}", each.name)
+
+
+def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+    def notice(left_ms: int, text: str, look: str, go_on: str = "", namespace: str = "") -> Notice:
+        ends_ms = 0 if machine.cleanups_paused else machine.clock_ms + left_ms
+        ends = _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
+        return Notice(Wait.RESTORED, text + ends, look, go_on, namespace, ends_ms=ends_ms)
+
+    but = ", except those of new temporary things," if machine.was_restored_recently else ""
+    if (for_all_ms := machine.quarantine_left_ms) is not None:
+        text = f"the cluster was restored, so cleanups{but} wait for holders that the backup may lack"
+        yield notice(for_all_ms, text, f"{LIST} -A")
+    for name in (each.name for each in machine.namespaces()):
+        if (left_ms := machine.wait_left_ms(name) or 0) > (for_all_ms or 0):
+            text = f"cleanups in namespace {name}{but} wait for tickets and timers that the restore may have lost"
+            yield notice(
+                left_ms, text, f"garbagetruck cleanup preview -n {name}", f"{RESUME} -n {name} --end-wait", name
+            )
 
 
 def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:

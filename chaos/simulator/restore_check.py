@@ -49,11 +49,11 @@ class RestoreCheck:
         longest_ms = max((each.ttl_ms for each in leases), default=0)
         self._pass(longest_ms + STEP_MS, "before anybody has resumed cleanups")
         self._write(ResumeCleanups(self._at_ms, "", "", "operator", "looked"))
-        left_ms = self._machine.quarantine_left_ms or 0
-        if left_ms < longest_ms:
-            self._fail(f"I9: cleanups wait {left_ms} ms after a restore, and a lease of {longest_ms} ms may be held")
-        elif left_ms:
-            self._pass(left_ms - STEP_MS, "before the longest TTL has run once more")
+        waits = {each.name: self._machine.wait_left_ms(each.name) or 0 for each in self._machine.namespaces()}
+        for each in leases:
+            if (left_ms := min(waits.values()) if each.session_id else waits[each.namespace]) < each.ttl_ms:
+                return self._fail(f"I9: cleanups wait {left_ms} ms after a restore, and a TTL is {each.ttl_ms} ms")
+        return self._pass(min(waits.values()) - STEP_MS, "before the longest TTL has run once more")
 
     def _leases(self) -> Iterator[LeaseView]:
         for namespace in self._machine.namespaces():

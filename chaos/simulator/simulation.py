@@ -158,7 +158,6 @@ class Simulation:
 
     def _make_application(self) -> Application:
         world, plan = self._world, self._plan
-        waits_for_tickets = RESTORE in plan.faults and ApplicationOracle.EXCUSES_RESTORES
         return Application(
             world=world,
             stores=Stores(world, self._network, self._store),
@@ -168,7 +167,7 @@ class Simulation:
             cancels=CANCEL in plan.faults,
             by_workers=WORKERS in plan.parts,
             grace_s=LONG_GRACE_S if plan.has_long_grace else GRACE_S,
-            ticket_ttls_s=TICKET_TTLS_S if waits_for_tickets else (*TICKET_TTLS_S, LASTING_S),
+            ticket_ttls_s=(*TICKET_TTLS_S, LASTING_S),
             quit_ns=QUIT_S * NS_PER_S,
             bitten=Counter(),
         )

@@ -50,8 +50,12 @@ from garbagetruck.cli.output.events import time_or_cluster_time
 from garbagetruck.cli.output.render import Column, Fields, Progress, fail, note, print_done, print_list, print_one
 from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
+from garbagetruck.client.records.overview import Notice
 from garbagetruck.client.world import user_at_host
 
+NAMES_SHOWN_MAX = 20
+WAITS_OF_RESTORE = (Wait.RESTORED, Wait.PAUSED)
+"""The pause of a restore comes before its wait."""
 FILTERS = ("handler", "prefix", "error_contains", "older_than")
 
 
@@ -318,6 +322,7 @@ def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason
     examples=[
         "garbagetruck cleanup resume",
         "garbagetruck cleanup resume --all-namespaces --yes",
+        'garbagetruck cleanup resume -n tenant-7 --end-wait --reason "its queue is empty" --yes',
         'garbagetruck cleanup resume -n tenant-7 --release-brake --reason "they are really gone" --yes',
         'garbagetruck cleanup resume --all-namespaces --release-brake --reason "the fleet was replaced" --yes',
     ],
@@ -329,25 +334,55 @@ def resume(
         bool,
         typer.Option("--release-brake", help="Also release the namespace's brake, or with -A the cluster-wide one."),
     ] = False,
+    end_wait: Annotated[
+        bool, typer.Option("--end-wait", help="Only end the namespace's wait after a restore. It shows what then goes.")
+    ] = False,
     reason: Reason = "",
 ) -> None:
     """End a pause, or release a brake.
 
     With -A it lifts every pause of the whole cluster, also one that a restore or a fault began, so read `status` first.
-    It asks for confirmation with -A or --release-brake.
+    It asks for confirmation with -A, --release-brake or --end-wait.
     """
-    if all_namespaces and release_brake:
+    if end_wait and (all_namespaces or release_brake):
+        raise typer.BadParameter("it goes with one namespace, and without --release-brake", param_hint="--end-wait")
+    if end_wait:
+        _confirm_end_of_wait(invocation)
+    elif all_namespaces and release_brake:
         invocation.confirm("Everything that the brake of the whole fleet holds back will be deleted.")
     elif release_brake:
         invocation.confirm(f"Everything that the brake of {invocation.namespace} holds back will be deleted.")
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
-    call(
-        invocation,
-        lambda truck: truck.cleanups.resume(all_namespaces=all_namespaces, release_brake=release_brake, reason=reason),
-    )
+
+    async def work(truck: Truck) -> list[Notice]:
+        await truck.cleanups.resume(
+            all_namespaces=all_namespaces, release_brake=release_brake, end_wait=end_wait, reason=reason
+        )
+        with suppress(GarbageTruckError):
+            await truck.members()  # a linearizable read, so that this node's status has the resume
+            notices = (await truck.status()).cleanup.held_back
+            return [each for each in notices if all_namespaces or each.namespace in ("", invocation.namespace)]
+        return []
+
+    left = call(invocation, work)
     where, fields = _where(invocation, all_namespaces, paused=False)
-    print_done(invocation.output, fields, "namespace", f"cleanups go on {where}")
+    print_done(invocation.output, fields, "namespace", f"cleanups go on {where}{', except:' if left else ''}")
+    for each in left:
+        note(f"- {printable(each.description)}")
+
+
+def _confirm_end_of_wait(invocation: Invocation) -> None:
+    async def waiting(truck: Truck) -> list[str]:
+        return [each.resource async for each in truck.cleanups.preview(within=0) if each.blocked_by in WAITS_OF_RESTORE]
+
+    names = call(invocation, waiting)
+    for name in names[:NAMES_SHOWN_MAX]:
+        note(printable(name))
+    note(f"{counted(len(names), 'thing')} due now; `cleanup preview -n {invocation.namespace} --all` shows all to come")
+    invocation.confirm(
+        f"What is due in {invocation.namespace} will be deleted, even if a lost ticket or timer was for it."
+    )
 
 
 @command(

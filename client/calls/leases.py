@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
+from garbagetruck.client.calls.keeps import Keeps, Kept
 from garbagetruck.client.connection import Reply, final_error, item_errors
 from garbagetruck.client.connection.caller import (
     Caller,
@@ -66,6 +67,7 @@ class Leases(ShortTracebacks):
         self._caller = caller
         self._calls = LeaseCalls(caller)
         self._held = HeldLeases(caller.world.boottime_ns)
+        self.keeps = Keeps(caller)
         caller.connection.observer.client_made(self._held)
 
     async def default_holder(self, *, timeout: float | None = None) -> str:
@@ -123,6 +125,8 @@ class Leases(ShortTracebacks):
             generation=generation,
         )
         answer = await self._calls.acquire(item, timeout)
+        if unkeep:
+            self.keeps.forget((self._caller.namespace, resource))
         return self._held.remember(answer.message.lease, answer.first_sent_ns)
 
     @on_client_thread
@@ -146,6 +150,9 @@ class Leases(ShortTracebacks):
                 else final_error(error_of_status(result.error), unknown=answer.uncertain)
                 for result in answer.message.results
             )
+        for asked, result in zip(requests, results, strict=True):
+            if asked.unkeep and isinstance(result, Lease):
+                self.keeps.forget((self._caller.namespace, result.resource))
         return results
 
     @on_client_thread
@@ -254,11 +261,14 @@ class Leases(ShortTracebacks):
             if error is not None:
                 raise error
             return None
+        incarnation = self._caller.connection.incarnation.number
         if isinstance(leases, One):
             lease_id = lease_id_of(leases)
             with self._held.noting_loss(lease_id):
                 await self._calls.release(lease_id, timeout, keep_resource=keep_resource, on_behalf=on_behalf)
             self._held.note_release(lease_id, None, on_behalf=on_behalf)
+            if keep_resource:
+                self._note_keep(leases, incarnation)
             return None
         results: list[GarbageTruckError | None] = []
         for batch in batched(leases, BATCH_ITEMS_MAX):
@@ -269,8 +279,16 @@ class Leases(ShortTracebacks):
             refused = item_errors(answer)
             for position, lease_id in enumerate(ids):
                 self._held.note_release(lease_id, refused.get(position), on_behalf=on_behalf)
+                if keep_resource and position not in refused:
+                    self._note_keep(batch[position], incarnation)
                 results.append(refused.get(position))
         return results
+
+    def _note_keep(self, named: One, incarnation: int) -> None:
+        if (lease := self._held.get(named) if isinstance(named, str) else named) is not None:
+            self.keeps.note(
+                (self._caller.namespace, lease.resource), Kept("", lease.fencing_token, lease.id), incarnation
+            )
 
     async def release_holder(
         self, holder: str, *, on_behalf: bool = True, reason: str = "", timeout: float | None = None
@@ -505,6 +523,9 @@ class HeldLeases:
             self.note_loss(lease_id, error)
             raise
 
+    def get(self, lease_id: str) -> Lease | None:
+        return self._leases.get(lease_id)
+
     def all(self) -> list[Lease]:
         """Those that the program still refers to."""
         return [lease for each in self._leases.valuerefs() if (lease := each())]
@@ -658,6 +679,7 @@ def item_of(asked: LeaseRequest, at: str = "") -> lease_pb2.AcquireItem:
         generation=asked.generation,
         lost_generation=asked.lost_generation,
         ticket=asked.ticket,
+        drawn=asked.drawn,
     )
     if asked.root is not None:
         item.root.path, item.root.id, item.root.machine = asked.root

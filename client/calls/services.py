@@ -40,6 +40,7 @@ from garbagetruck.client.records.translate import (
 from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
+END_WAIT_LEVEL = 10
 PAGE_ROWS_MAX = 1_000
 
 logger = logger_of("cleanups")
@@ -555,20 +556,24 @@ class Cleanups(Service):
         *,
         all_namespaces: bool = False,
         release_brake: bool = False,
+        end_wait: bool = False,
         reason: str = "",
         timeout: float | None = None,
     ) -> None:
         """Allow claims again; raises `NotPaused`.
 
         `release_brake` also approves the cleanups that a brake holds back: it releases this namespace's brake, or with
-        `all_namespaces` the fleet's.
+        `all_namespaces` the fleet's. `end_wait` only ends this namespace's wait after a restore.
         """
+        if end_wait:  # an older node would lift a pause instead
+            timeout = await self._caller.require_level(END_WAIT_LEVEL, "end_wait", timeout)
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.Resume,
             timeout,
             cleanup_pb2.ResumeRequest,
             all_namespaces=all_namespaces,
             release_brake=release_brake,
+            end_wait=end_wait,
             reason=reason,
         )
 

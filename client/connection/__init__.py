@@ -177,6 +177,11 @@ class LatestIncarnation:
 
     def __init__(self) -> None:
         self._incarnation = UNKNOWN_INCARNATION
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def number(self) -> int:
+        return self._incarnation.number
 
     def precludes(self, incarnation: Incarnation) -> bool:
         """Return whether a later incarnation has answered before. Otherwise remember this one."""
@@ -184,6 +189,7 @@ class LatestIncarnation:
             return True
         if self._incarnation is UNKNOWN_INCARNATION or incarnation.follows(self._incarnation):
             self._incarnation = incarnation if incarnation.number else UNKNOWN_INCARNATION
+            self.on_change()
         return False
 
 
@@ -288,7 +294,10 @@ class Connection:
         self._portal = Portal(self._endpoints) if world.own_thread else None
         self.world = world
         self._prefer_leader = prefer_leader
-        self._latest = LatestIncarnation()
+        self.incarnation = LatestIncarnation()
+        self.answers = 0
+        """How many calls were answered."""
+        self.is_closing = False
         self.feature_level: int | None = None
         """The cluster's, by the latest answer. None before the first one."""
         self.closers: set[Callable[[], Awaitable[object]]] = set()
@@ -301,6 +310,7 @@ class Connection:
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
+            self.is_closing = False
             self._endpoints.open()
 
         if self._portal is not None:
@@ -324,6 +334,7 @@ class Connection:
             await self._close()
 
     async def _close(self) -> None:
+        self.is_closing = True
         try:
             await asyncio.gather(*(close() for close in self.closers.copy()))
         finally:
@@ -486,7 +497,7 @@ class Connection:
             await asyncio.sleep(delay_s)
             remaining_s = deadline - loop.time()
         late = await attempts.rest(deadline - loop.time())
-        if late is not None and not self._latest.precludes(incarnation_of_answer(late[0])):
+        if late is not None and not self.incarnation.precludes(incarnation_of_answer(late[0])):
             return _reply(*late, attempts)
         last = last or DeadlineExceeded(f"no answer within {timeout_s:g} s")
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
@@ -632,11 +643,12 @@ class Connection:
 
     def _note(self, endpoint: Endpoint, response: Any) -> None:
         self.feature_level = response.header.feature_level
+        self.answers += 1
         self._endpoints.answered(endpoint, response.header)
 
     def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
         """Return an error if a later incarnation has answered before."""
-        if not self._latest.precludes(incarnation):
+        if not self.incarnation.precludes(incarnation):
             return None
         return Unavailable(
             f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, and a later one"

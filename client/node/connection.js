@@ -85,6 +85,9 @@ function isSameCluster(one, other) {
   return cluster(one) === cluster(other);
 }
 
+/** What the thread's one connection has heard: the latest incarnation, and how many answers. */
+const heard = { incarnation: 0, answers: 0, onIncarnation: undefined };
+
 /** Whether `later` is of a later incarnation of the same cluster. */
 function follows(later, earlier) {
   const before = Number(earlier?.incarnation);
@@ -353,7 +356,11 @@ class Connection {
       const text = `${endpoint.address} answers for the cluster as it was before a restore; stop that node`;
       throw new GarbageTruckError("unavailable", text);
     }
-    if (Number(origin?.incarnation) && (!this.#latest || follows(origin, this.#latest))) this.#latest = origin;
+    if (Number(origin?.incarnation) && (!this.#latest || follows(origin, this.#latest))) {
+      [this.#latest, heard.incarnation] = [origin, Number(origin.incarnation)];
+      heard.onIncarnation?.();
+    }
+    if (message) heard.answers++;
     const { tokenProblem } = this.#credentials;
     if (error?.reason === "UNAUTHENTICATED" && tokenProblem) error.message = `${tokenProblem} (${error.message})`;
     if (error) throw error;
@@ -390,4 +397,4 @@ class Connection {
   }
 }
 
-module.exports = { Connection, errorOf, finalError, follows, isSameCluster, retryDelayMs };
+module.exports = { Connection, errorOf, finalError, follows, heard, isSameCluster, retryDelayMs };

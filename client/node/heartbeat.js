@@ -11,10 +11,10 @@ const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment } = require("./attachment");
 const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = require("./calls");
-const { errorOf, follows, isSameCluster, retryDelayMs } = require("./connection");
+const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
-const { repeatKeepsIn } = require("./keeps");
+const { forgetKeep, keepsRepeated, noteKeep } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
@@ -31,6 +31,11 @@ const REFUSES_CLEANUP = /^(CLEANUP_CONFLICT|INVALID_ARGUMENT|UNKNOWN_HANDLER)$/;
 function isFinal({ reason, metadata }) {
   if (reason === "RESOURCE_BEING_CLEANED") return !metadata.until_ms; // an embargo ends
   return /^((RESOURCE|NAMESPACE)_NOT_FOUND|GONE|TARGET_.*)$/.test(reason);
+}
+
+/** The `KeepRequest` that repeats the keep of a lease. */
+function repetitionOf({ record, request: { cleanup, cleanups = cleanup && [cleanup], ticket } }) {
+  return { holder: record.holder, earlierToken: record.fencingToken, earlierLeaseId: record.id, cleanups, ticket };
 }
 
 class Heartbeat {
@@ -55,7 +60,6 @@ class Heartbeat {
   #mayCountOthers = false;
   #mayLackLeases = false;
   #renewing;
-  #repeatingKeeps;
   #wasOverdue = false;
   #backSinceMs;
   #isClosing = false;
@@ -77,7 +81,6 @@ class Heartbeat {
     const { message, firstSent } = await call("SessionService.OpenSession", { ...request, resumes: false });
     await this.#use(message.session);
     [this.#incarnation, this.#announcedId] = [message.header, message.session.id];
-    repeatKeepsIn(message.header.incarnation);
     this.#deadline = { sent: firstSent, ms: message.session.remainingMs };
     return { record: this.#record, deadline: this.#deadline };
   }
@@ -95,6 +98,7 @@ class Heartbeat {
     if (this.#isLost || this.#isClosing) throw sessionIsOver();
     this.#ticket = request.ticket || this.#ticket;
     const record = await this.#change(() => this.#acquire(request, request.timeoutMs));
+    if (request.unkeep) forgetKeep(record.resource);
     if (record.endReason) return { record };
     this.#leases.set(key, { key, record, request, isBlock, releases: new Set() });
     this.#mayLackLeases ||= record.sessionId !== this.#record.id; // the answer is older than this session
@@ -169,7 +173,7 @@ class Heartbeat {
     } catch (error) {
       if (!(this.#resume && isOver(error))) throw error;
     } finally {
-      await this.#repeatingKeeps;
+      await keepsRepeated();
     }
   }
 
@@ -229,12 +233,13 @@ class Heartbeat {
   /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
   async #release(key, how) {
     const { keepResource } = how;
-    const lease = this.#held(key);
+    const [lease, { incarnation }] = [this.#held(key), heard];
     const releasing = this.#change(() => this.#sendRelease(this.#held(key), how));
     lease.releases.add(releasing);
     try {
       await releasing;
       this.#leases.delete(key);
+      if (keepResource) noteKeep(lease.record.resource, repetitionOf(lease), incarnation);
       this.#released.set(lease.record.id, Boolean(keepResource));
       if (this.#released.size > RELEASES_REMEMBERED_MAX) this.#released.delete(this.#released.keys().next().value);
     } catch (error) {
@@ -389,7 +394,7 @@ class Heartbeat {
       throw error;
     }
     const isRestored = follows(header, this.#incarnation);
-    if (isRestored) [this.#incarnation, this.#repeatingKeeps] = [header, repeatKeepsIn(header.incarnation)];
+    if (isRestored) this.#incarnation = header;
     else if (this.#announcedId === this.#record.id) return;
     this.#announcedId = this.#record.id;
     tell({ key: this.#key, record: this.#record, event: isRestored ? "restored" : "resumed" });
@@ -438,8 +443,8 @@ class Heartbeat {
   /** A restore lost the lease. It may have lost the resource or its keep, too, and a reader still needs its lease. */
   async #acquireAnew(lease) {
     const found = await this.#call("ResourceService.GetResource", lease.request).catch((error) => {
-      const isUnreadable = lease.request.ticket && error.reason === "PERMISSION_DENIED"; // a ticket allows no reads
-      if (error.reason !== "RESOURCE_NOT_FOUND" && !isUnreadable) throw error;
+      // Who may not read it may not start a new generation either. The refusal of that acquire places a hold.
+      if (!["RESOURCE_NOT_FOUND", "PERMISSION_DENIED"].includes(error.reason)) throw error;
     });
     const { state, keptBy, fencingToken } = found?.message.resource ?? {};
     const { generation: lostGeneration, kept, containsKept } = lease.record;

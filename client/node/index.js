@@ -39,7 +39,9 @@ class Truck {
   async acquire(resource, options) {
     const rules = { ...ACQUIRE, holder: TEXT, ttlMs: DURATION, renewed: FLAG };
     const request = acquireRequest(resource, checkOptions(options, rules));
-    return new Lease(this.#thread, await this.#thread.run("acquire", [request, request.timeoutMs]));
+    const known = await this.#thread.run("acquire", [request, request.timeoutMs]);
+    if (request.unkeep) this.#thread.post("forgetKeep", [request.resource]);
+    return new Lease(this.#thread, known);
   }
 
   async renew(lease, options) {
@@ -130,7 +132,7 @@ class Truck {
     for (const worker of this.#thread.workers.values()) worker.leave();
     const sessions = [...this.#thread.states.values()].filter((each) => !each.session);
     const results = await Promise.allSettled(sessions.map((each) => each.owner.close()));
-    await Promise.allSettled(this.#thread.closings);
+    await Promise.allSettled([...this.#thread.closings, this.#thread.run("keepsRepeated")]);
     await this.#thread.stop("the client was closed");
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }

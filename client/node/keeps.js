@@ -1,50 +1,91 @@
-// Remembers the latest keeps of temporary things on the client's thread, and repeats by target those that a restore
-// has lost. Their leases may be lost, too, while the backup has what made them temporary.
+// Remembers the latest keeps on the client's thread, and repeats by target those that a restore has lost. Their leases
+// may be lost, too, while the backup has what made them temporary.
+//
+// Every answer names its incarnation, so the client asks for that only while it is idle.
 "use strict";
 
-const { call, chunks, later, temporaryHolder, warn } = require("./calls");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { call, chunks, warn } = require("./calls");
+const { heard, retryDelayMs } = require("./connection");
 const { isLasting, isTooOld } = require("./error");
-const { RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
+const KEEPS_REMEMBERED_MAX = 4096;
 const REPEATS_AT_ONCE_MAX = 16;
 const TOKENS_PER_INCARNATION = 2 ** 40;
+const RESOURCE_BYTES_MAX = 1024;
+const ASK_EVERY_MS = 5000;
+const ASKS_MAX = 720; // an idle client stops asking after so many answers: by then a backup has its keeps
+const CLOSE_MS_MAX = 2000;
 
-const keeps = [];
-let latest = { incarnation: 0 };
+/** By the name of the resource, or else of the place: `{ request, incarnation }`, the latest known to have it. */
+const keeps = new Map();
+let asksLeft = 0;
+let isAsking = false;
+let repeating;
 
-/** `kept` is the `KeepRequest` that repeats it, with both `place` and `ticket` if the thing has one. */
-function noteKeep(kept) {
-  if (keeps.unshift(kept) > RELEASES_REMEMBERED_MAX) keeps.pop();
+/** `request` is the `KeepRequest` that repeats it. `incarnation` had answered before the keep was sent. */
+function noteKeep(name, request, incarnation = 0) {
+  if (Buffer.byteLength(name) <= RESOURCE_BYTES_MAX) request.resource = name;
+  incarnation = Math.max(incarnation, Math.floor(request.earlierToken / TOKENS_PER_INCARNATION));
+  keeps.delete(name);
+  keeps.set(name, { request, incarnation });
+  if (keeps.size > KEEPS_REMEMBERED_MAX) keeps.delete(keeps.keys().next().value);
+  asksLeft = ASKS_MAX;
+  heard.onIncarnation = repeatKeeps;
+  if (!isAsking) askWhileIdle();
+  if (incarnation < heard.incarnation) repeatKeeps();
 }
 
-/** Once for each incarnation that a session meets. */
-function repeatKeepsIn(incarnation) {
-  const isEarlier = ({ earlierToken }) => earlierToken < incarnation * TOKENS_PER_INCARNATION;
-  if (incarnation > latest.incarnation) latest = { incarnation, done: repeatKeeps(keeps.filter(isEarlier)) };
-  return latest.done;
-}
+/** A temporary thing's keep can be repeated by its place, even if the restore has lost its resource. */
+const notePlace = (name, place) => void Object.assign(keeps.get(name)?.request ?? {}, { place });
 
-/** Go back from the latest. Returns after one pass; what failed is repeated. */
-async function repeatKeeps(left, failures = 0) {
-  const failed = [];
-  for (const some of chunks(left, REPEATS_AT_ONCE_MAX)) {
-    await Promise.all(some.map((each) => repeat(each).catch(() => failed.push(each))));
+/** The program has taken its keep back. */
+const forgetKeep = (name) => keeps.delete(name);
+
+/** A client that ends waits for this. */
+const keepsRepeated = () => repeating && Promise.race([repeating, sleep(CLOSE_MS_MAX)]);
+
+async function askWhileIdle() {
+  for (isAsking = true; asksLeft > 0; ) {
+    const { answers } = heard;
+    await sleep(ASK_EVERY_MS);
+    if (heard.answers !== answers) continue;
+    const error = await call("AccessService.WhoAmI", {}, ASK_EVERY_MS).then(() => null, (failure) => failure);
+    if (!error || error.kind === "refused") asksLeft--;
   }
-  if (failed.length) later(failures, (count) => repeatKeeps(failed, count));
+  isAsking = false;
 }
 
-/** The node repeats it only if the backup lacked it. If the ticket is lost, too, the thing is named by its place. */
-async function repeat(kept, { place, ticket, ...earlier } = kept) {
+function repeatKeeps() {
+  repeating ??= repeatAll();
+}
+
+/** Go back from the latest. One that fails lets the others go first. */
+async function repeatAll() {
+  const unchecked = () => [...keeps].filter(([, kept]) => kept.incarnation < heard.incarnation).reverse();
+  let failures = 0;
+  await null; // `repeating` is set first
+  for (let left; (left = unchecked()).length; ) {
+    for (const some of chunks(left, REPEATS_AT_ONCE_MAX)) {
+      const results = await Promise.allSettled(some.map((each) => repeat(...each)));
+      if (results.some((each) => each.status === "rejected")) await sleep(retryDelayMs(++failures));
+    }
+  }
+  repeating = undefined;
+}
+
+/** The node repeats it only if the backup lacked it. */
+async function repeat(name, kept) {
+  const { incarnation } = heard;
   try {
-    const request = { ...earlier, ...(ticket ? { ticket } : { place }), holder: await temporaryHolder() };
-    const { message } = await call("TemporaryService.Keep", request);
-    if (message.token) Object.assign(kept, { earlierToken: message.token, earlierLeaseId: "" });
+    const token = keeps.get(name) === kept && (await call("TemporaryService.Keep", kept.request)).message.token;
+    if (token) Object.assign(kept.request, { earlierToken: token, earlierLeaseId: "" });
   } catch (error) {
-    if (isTooOld(error)) return;
-    if (!isLasting(error)) throw error;
-    if (ticket) await repeat(kept, { place, ...earlier });
-    else warn(`a restore may have lost a keep, which cannot be repeated: ${error.message}`);
+    if (!isLasting(error) && !isTooOld(error)) throw error;
+    const text = `a restore may have lost the keep of ${JSON.stringify(name)}, which cannot be repeated`;
+    if (!isTooOld(error)) warn(`${text}: ${error.message}`);
   }
+  kept.incarnation = incarnation;
 }
 
-module.exports = { noteKeep, repeatKeepsIn };
+module.exports = { forgetKeep, keepsRepeated, noteKeep, notePlace };

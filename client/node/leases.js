@@ -314,6 +314,8 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
   if (inSession) await inSession.owner.release({ keepResource: how.keepResource, timeoutMs });
   else await thread.run("release", [{ leaseId, ...how }, timeoutMs]).catch((error) => noteLoss(thread, leaseId, error));
   for (const state of heldAs(thread, leaseId)) {
+    const { resource, fencingToken: earlierToken } = state.record;
+    if (how.keepResource) thread.post("noteKeep", [resource, { earlierToken, earlierLeaseId: leaseId }]);
     if (how.onBehalf) state.lose("it was released on behalf of its holder");
     else state.end();
   }

@@ -92,7 +92,8 @@ class Leasing {
     const request = { ...(ticket ? { ticket } : { place }), isDestination };
     const send = (holder) => this.call("Keep", { ...request, holder }, timeoutMs);
     const answer = await this.patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
-    if (answer.token) this.thread.post("noteKeep", [{ place, ticket, earlierToken: answer.token }]);
+    const repetition = { place, ticket, earlierToken: answer.token };
+    if (answer.token) this.thread.post("noteKeep", [places.locationOf(answer.place), repetition]);
     return answer.place;
   }
 
@@ -124,7 +125,7 @@ class Leasing {
     const name = [prefix, drawName(), suffix, nameParameter === "prefix" ? "/" : ""].join("");
     const place = { ...folder.place, path: cleanup.parameters[nameParameter] + name };
     const own = { ...cleanup.parameters, [nameParameter]: place.path, handler: cleanup.handler };
-    const fields = { cleanup: own, root: places.seenRoot(place), ticket: block.ticket };
+    const fields = { cleanup: own, root: places.seenRoot(place), ticket: block.ticket, drawn: true };
     block.mayRename = true;
     await this.#acquire(block, resourcePrefix + name, fields);
     if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode ?? undefined, isFolder);

@@ -199,11 +199,10 @@ class Block {
   }
 
   async #keepByLease() {
-    const { lease, place, ticket } = this;
+    const { lease, place } = this;
     this.requireLease("keep");
     await lease.release({ keepResource: true }).catch((error) => Promise.reject(lease.signal.reason ?? error));
-    const kept = { place, ticket, earlierToken: lease.fencingToken, earlierLeaseId: lease.id };
-    this.leasing.thread.post("noteKeep", [kept]);
+    this.leasing.thread.post("notePlace", [lease.resource, place]);
   }
 
   async #keepByTarget() {

@@ -8,7 +8,7 @@ const { acquire, call, connect, defaultHolder, read, release, temporaryHolder } 
 const { endTicket, takeBack } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
-const { noteKeep } = require("./keeps");
+const { forgetKeep, keepsRepeated, noteKeep, notePlace } = require("./keeps");
 const { Poller } = require("./poller");
 const { Watcher } = require("./watcher");
 
@@ -27,6 +27,9 @@ const COMMANDS = {
   endTicket,
   takeBack,
   noteKeep,
+  notePlace,
+  forgetKeep,
+  keepsRepeated,
   async open(key, request, resume) {
     const heartbeat = new Heartbeat(key, resume);
     const known = await heartbeat.open(request);

@@ -135,6 +135,8 @@ class LeaseRequest:
     """A ticket for this resource, which stands in for the grant's `resources`."""
     root: tuple[str, str, str] | None = field(default=None, repr=False)
     """For the first acquire of a temporary thing: the path, id and machine of the root in which it will be made."""
+    drawn: bool = field(default=False, repr=False)
+    """For the same acquire: its name was drawn just now, so a restore cannot have lost a lease on it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,7 @@ from garbagetruck.client.records import LeaseRequest, LeaseState
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import Phase, SessionState
 from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
+from garbagetruck.v1.temporary_pb2 import Place
 
 NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
@@ -240,6 +241,9 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
     def abandon(self) -> None:
         """Give up a block whose body will not run. Any thread may call it."""
         self._holdings.abandon(self._tracked)
+
+    def note_place(self, place: Place) -> None:
+        self._tracked.place = place
 
     def note_moved_away(self) -> None:
         """Have the release say that the thing's name is gone. Any thread may call it."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from itertools import compress
 
 from garbagetruck.base.batching import batched
+from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, batches
 from garbagetruck.client.calls.services import Resources
 from garbagetruck.client.connection import Incarnation, final_error, incarnation_of_answer, incarnation_of_refusal
@@ -52,8 +53,6 @@ from garbagetruck.client.session.tracked_lease import TrackedLease, Wish
 from garbagetruck.v1 import lease_pb2
 
 READS_AT_ONCE_MAX = 32
-TOKEN_COUNTER_BITS = 40
-"""The bits of a fencing token below its incarnation."""
 
 NOT_ABOUT_THE_LEASE = (RequestTooOld, SessionEnded, SessionNotFound, PermissionDenied, Unauthenticated)
 """Refusals that do not concern the lease, so the whole recovery is retried."""
@@ -197,7 +196,9 @@ def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_la
     It has `existing` after an expiry, so that an older node, which ignores `generation`, creates no resource. It lacks
     `existing` after a restore, which may have lost the resource, too, or the keep of its target.
     """
-    asked = replace(asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None)
+    asked = replace(
+        asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None, drawn=False
+    )
     if isinstance(end, LeaseNotFound) and is_later:
         cleanup = None if lease.kept or lease.contains_kept else asked.cleanup
         return replace(asked, existing=False, cleanup=cleanup, lost_generation=lease.generation)
@@ -208,8 +209,8 @@ def replacement(lease: Lease, asked: LeaseRequest, end: GarbageTruckError, is_la
 
 async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest, timeout: float | None) -> bool:
     """Whether a restored cluster has cleaned the resource, so that `request` would start a new generation of it."""
-    # A ticket gives no right to read its resource, and none to start a new generation.
-    with suppress(ResourceNotFound, *(PermissionDenied,) if request.ticket else ()):
+    # Who may not read the resource may not start a new generation either. The refusal of that acquire places a hold.
+    with suppress(ResourceNotFound, PermissionDenied):
         if not request.existing:
             found = await resources.get(lease.resource, timeout=timeout)
             is_earlier_generation = 0 < found.fencing_token < (lease.generation or lease.fencing_token)

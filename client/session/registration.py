@@ -4,6 +4,7 @@
   Otherwise an unknown or ended session is over.
 - After a restore or a replacement, the deadline is extended only once the cluster has every lease again (`recovery`).
 - A restore may have lost releases and keeps, and the session would renew those leases for ever. So it repeats them.
+  If it has lost the lease, too, `calls/keeps.py` repeats the keep.
 - A heartbeat also finds the leases that others ended, and releases those that the program does not use.
 
 `heartbeat` decides when heartbeats are due, and when to give up.
@@ -17,6 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from garbagetruck.base.batching import batched
+from garbagetruck.client.calls.keeps import Kept
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, Leases, item_of
 from garbagetruck.client.calls.services import Sessions
 from garbagetruck.client.connection import (
@@ -75,8 +77,6 @@ class Registration:
         self.stream = Stream(caller, state)
         self.owed: list[Callable[[float], Awaitable[object]]] = []
         """Calls that heartbeats repeat until they succeed. Each takes its timeout."""
-        self.on_incarnation: Callable[[int], None] = lambda _: None
-        """Gets the incarnation's number when the session opens, and when a restored cluster has its leases again."""
         self._recovery = self._recovery_into("")
         self._complete_in = ("", UNKNOWN_INCARNATION)
         """The session id and the incarnation that last had every lease."""
@@ -111,7 +111,6 @@ class Registration:
         self._complete_in = (self.session_id, incarnation_of_answer(answer.message))
         self._state.note_renewal(answer.first_sent_ns, answer.message.session.remaining_ms)
         self.stream.follow(self.session_id)
-        self.on_incarnation(self._complete_in[1].number)
 
     def _recovery_into(self, session_id: str) -> Recovery:
         return Recovery(
@@ -147,7 +146,6 @@ class Registration:
                     continue
                 if incarnation.follows(self._complete_in[1]):
                     await self._repeat_releases()
-                    self.on_incarnation(incarnation.number)
                 await self._note_complete(incarnation)  # and renew again, for the leases acquired since
             self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
             self.stream.follow(self.session_id)
@@ -337,6 +335,8 @@ class Registration:
                     raise
                 session_id = self.session_id
                 answer = await self._send_acquire(tracked, timeout)
+            if tracked.asked.unkeep:
+                self._leases.keeps.forget((self._caller.namespace, tracked.asked.resource))
             if answer.message.lease.kept or answer.message.lease.contains_kept:
                 tracked.asked = replace(tracked.asked, cleanup=None)  # a restore may lose that keep, too
             tracked.incarnation = incarnation_of_answer(answer.message)
@@ -374,6 +374,7 @@ class Registration:
         Raises as `Truck.release`.
         """
         is_first, tracked.leaving = not tracked.leaving, True
+        incarnation = self._caller.connection.incarnation.number
         try:
             with self._changing():
                 await self._send_release(tracked, timeout, is_first=is_first, keep_resource=keep_resource)
@@ -388,6 +389,10 @@ class Registration:
             tracked.leaving = not is_first  # still held, unless an earlier release had an unknown outcome
             raise
         self._note_release(tracked, kept=keep_resource)
+        if keep_resource:
+            lease, asked = tracked.lease, tracked.asked
+            kept = Kept(self.holder, lease.fencing_token, lease.id, asked.cleanup, asked.ticket, tracked.place)
+            self._leases.keeps.note((self._caller.namespace, lease.resource), kept, incarnation)
 
     async def _send_release(
         self, tracked: TrackedLease, timeout: float | None, *, is_first: bool, keep_resource: bool

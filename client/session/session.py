@@ -50,7 +50,6 @@ logger = logger_of("session")
     "is_idle",
     "is_keeping",
     "note_ticket",
-    "on_incarnation",
     "owe",
     "skip",
 )
@@ -209,9 +208,6 @@ class Session(Openable):
         """Have heartbeats repeat a call until it succeeds. It takes its timeout."""
         self._registration.owed.append(call)
         self._state.hurry()
-
-    def on_incarnation(self, call: Callable[[int], None]) -> None:
-        self._registration.on_incarnation = call
 
     @property
     def is_idle(self) -> bool:

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from garbagetruck.client.connection import UNKNOWN_INCARNATION, Incarnation
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.records import LeaseRequest, LeaseState
+from garbagetruck.v1.temporary_pb2 import Place
 
 
 class Wish(Enum):
@@ -62,6 +63,8 @@ class TrackedLease:
     """A release was sent, and may have been applied."""
     moved_away: bool = False
     """Its block has seen that the thing's name is gone. The release says so."""
+    place: Place | None = None
+    """Of a temporary thing, for the repetition of its keep."""
     lease: Lease = field(init=False)
     """Set when the acquire is answered."""
     incarnation: Incarnation = UNKNOWN_INCARNATION

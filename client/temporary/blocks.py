@@ -208,6 +208,7 @@ class Temporary(ShortTracebacks, ABC):
             return
         place = self._entered_place()
         if self._block is not None:
+            self._block.note_place(place)
             await self._keep_by_lease(self._block.lease, timeout)
         elif place.root or place.mount:
             try:
@@ -220,17 +221,10 @@ class Temporary(ShortTracebacks, ABC):
     async def _keep_by_lease(self, lease: Lease, timeout: float | None) -> None:
         if lease.lost.is_set():
             raise lease.loss()
-        is_refused = False
         try:
             await self._session.release(lease, keep_resource=True, timeout=timeout)
-        except Refused as error:
-            is_refused = True
-            if isinstance(error, LeaseEnded | LeaseNotFound):
-                raise lease.loss() from None
-            raise
-        finally:
-            if not is_refused:  # the session goes on sending a keep whose caller has stopped waiting
-                self._leasing.keeps.note(self._entered_place(), self._ticket, lease.fencing_token, lease.id)
+        except (LeaseEnded, LeaseNotFound):
+            raise lease.loss() from None
 
     def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
         """Make it permanent under this name, and replace the file there atomically and durably.
@@ -577,7 +571,7 @@ class New(Temporary):
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
         cleanup = Cleanup(found.cleanup.handler, **parameters)
         await self._acquire(
-            found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place), ticket=self._ticket
+            found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place), ticket=self._ticket, drawn=True
         )
         if not places.is_in_bucket(place):
             places.create(places.path_of(place), self._mode, is_folder=self._is_folder)

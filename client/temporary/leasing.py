@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 from garbagetruck.base.roots import TEMPORARY_HOLDER
+from garbagetruck.client.calls.keeps import PASSING, Kept
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
@@ -32,7 +33,7 @@ from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, NO_ANSWER, Block, read_failure
-from garbagetruck.client.temporary.keeps import PASSING, Keeps
+from garbagetruck.client.temporary import places
 from garbagetruck.client.world import own_holder
 from garbagetruck.v1.temporary_pb2 import (
     EndTicketRequest,
@@ -83,7 +84,6 @@ class Leasing:
         self.folders: dict[Hashable, Folder] = {}
         """Any thread may change it."""
         self._doubts: set[str] = set()
-        self.keeps = Keeps()
         self._leases = leases
         self._sessions: dict[float, Session] = {}
         self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
@@ -109,6 +109,7 @@ class Leasing:
 
         The wait for a turn does not count while the calls ahead are answered. One with a `timeout` goes at once.
         """
+        self._leases.keeps.watch()  # the shared client may have keeps from before a fork
         loop = asyncio.get_running_loop()
         began_s, waits = loop.time(), timeout is None and self._turns.locked()
         async with self._turns if timeout is None else nullcontext():
@@ -187,7 +188,8 @@ class Leasing:
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt(KEEP_TOO_OLD, reason=error.reason) from None
         if answer.token:
-            self.keeps.note(place, ticket, answer.token)
+            key = (self.caller.namespace, places.location_of(answer.place))
+            self._leases.keeps.note(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
         return answer.place
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
@@ -196,14 +198,6 @@ class Leasing:
         return await self._in_turn(
             lambda: self.caller.mutate(lambda stubs: stubs.temporary.Keep, timeout, KeepRequest, **fields), timeout
         )
-
-    def _note_incarnation(self, session: Session, number: int) -> None:
-        self.keeps.note_incarnation(number)
-        if self.keeps.unchecked:
-            session.owe(self._repeat_keeps)
-
-    async def _repeat_keeps(self, timeout: float) -> None:
-        await self.keeps.repeat(self._send_keep, timeout)
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 
@@ -268,7 +262,6 @@ class Leasing:
         await self.close_idle(spared=IDLE_SESSIONS_MAX)
         session = Session(self.caller, self._leases, holder=await self._holder(), ttl=ttl_s, resume=True)
         session.note_ticket(ticket)
-        session.on_incarnation(partial(self._note_incarnation, session))
         self._sessions[ttl_s] = await session
 
     async def _holder(self) -> str:

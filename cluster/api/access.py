@@ -6,7 +6,7 @@ compare it before the operation enters the log.
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from functools import cache
@@ -111,6 +111,8 @@ def _signs_by_name(call: Call, request: Any) -> Iterator[NoteRefusal]:
         yield _acquiring(call, (request,))
     elif isinstance(request, lease_pb2.BatchAcquireRequest):
         yield _acquiring(call, request.items[:ITEMS_PER_OPERATION_MAX])
+    elif isinstance(request, temporary_pb2.KeepRequest) and is_lost_keep(call, request):
+        yield from signs_of_lost_keep(call, request)
     elif isinstance(request, temporary_pb2.FindOwnerRequest) and request.ticket:
         yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, (tickets.lease_id_of(request.ticket),))
     elif isinstance(request, lease_pb2.ListLeasesRequest):
@@ -145,7 +147,30 @@ def _signs_by_grant(call: Call, request: Any) -> Iterator[NoteRefusal]:
 def _acquiring(call: Call, items: Sequence[Any]) -> NoteRefusal:
     """A name that is too long is cut, so that a sign that waits takes little memory."""
     named = tuple((each.resource[: RESOURCE_BYTES_MAX + 1], each.holder[: HOLDER_BYTES_MAX + 1]) for each in items)
-    return NoteRefusal(0, call.namespace, call.rights.caller.grant.name, resources=named)
+    lost = _lost(call, (each.resource for each in items if getattr(each, "lost_generation", 0)))
+    return NoteRefusal(0, call.namespace, call.rights.caller.grant.name, resources=named, lost=lost)
+
+
+def is_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> bool:
+    key, token = (call.namespace, request.resource), request.earlier_token
+    return token > 0 and call.node.machine.backup_lacked(token, request.earlier_lease_id, key)
+
+
+def signs_of_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> Iterator[NoteRefusal]:
+    if lost := _lost(call, (request.resource,)):
+        yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, keep=True, lost=lost)
+
+
+def _lost(call: Call, names: Iterable[str]) -> tuple[str, ...]:
+    """The names that get a hold, because a restore may have lost the caller's claim on them.
+
+    The state cannot confirm that claim, so the caller has to have a grant in the namespace, or to have had one.
+    """
+    rights = call.rights
+    is_known = rights.grant.enters(call.namespace) or rights.lost_grants(call.namespace, "")
+    if not (is_known and call.node.machine.was_restored_recently):
+        return ()
+    return tuple(each for each in names if 0 < len(each) <= RESOURCE_BYTES_MAX)
 
 
 async def note_denied_acquires(call: Call, items: Sequence[Any], *, others_go_on: bool) -> None:

@@ -196,6 +196,10 @@ async def pause(call: Call, request: cleanup_pb2.PauseRequest) -> cleanup_pb2.Pa
 async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.ResumeResponse:
     if request.release_brake:
         call.rights.need_reason(request.reason, "release the brake")
+    if request.end_wait:
+        if request.all_namespaces or request.release_brake:
+            raise errors.invalid("end_wait", "goes with one namespace, and without release_brake; send it alone")
+        call.rights.need_reason(request.reason, "end the wait")
     operation = ResumeCleanups(
         call.entered_ms,
         namespace_or_all(request),
@@ -203,6 +207,7 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
         call.actor(),
         request.reason,
         request.release_brake,
+        request.end_wait,
     )
     await call.submit(operation, Acknowledged)
     return cleanup_pb2.ResumeResponse()

@@ -380,7 +380,7 @@ def _recorded(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireI
     return resource.cleanups if isinstance(resource, Resource) and resource.generation == request.generation else ()
 
 
-def _cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
+def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
     """Derive the target, and judge it. The handler's name is judged before its parameters are parsed."""
     rights, grant = call.rights, call.rights.grant
     if not grant.cleanups or (grant.handlers and spec.handler not in grant.handlers):
@@ -405,7 +405,7 @@ def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireI
     recorded = _recorded(call, request)
     try:
         for spec in request.cleanups:
-            found.append(_cleanup(call, spec, recorded))  # noqa: PERF401 - its length says which one failed
+            found.append(allowed_cleanup(call, spec, recorded))  # noqa: PERF401 - its length says which one failed
     except CallError as error:
         if error.field:
             field = error.field.replace("cleanup", f"cleanups[{len(found)}]", 1)
@@ -439,7 +439,7 @@ def _checked_acquire(
     if request.cleanups:
         cleanup, *later = _cleanups(call, request)
     elif request.HasField("cleanup"):
-        cleanup = _cleanup(call, request.cleanup, _recorded(call, request))
+        cleanup = allowed_cleanup(call, request.cleanup, _recorded(call, request))
         if request.HasField("root"):
             places.check_root(call, request.root, cleanup)
     is_resolvable = request.unique_request_id and request.session_id and request.request_id
@@ -464,6 +464,7 @@ def _checked_acquire(
         unkeep_all=request.unkeep_all and features.several_keepers,
         lost_generation=request.lost_generation if features.comebacks else 0,
         ticket_id=_ticket_id(call, ticket) if (ticket := request.ticket) else "",
+        is_drawn=request.drawn and call.node.machine.was_restored_recently,
     )
     call.check(asked)
     return call.with_certificate(asked) if features.generations else _for_older_members(call, asked)

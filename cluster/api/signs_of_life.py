@@ -125,7 +125,7 @@ class SignsOfLife:
         """The same signs in few operations, without ids that are repeated or change nothing."""
         groups: dict[tuple[str, str, bool, str], set[Any]] = {}
         for sign in signs:
-            for field in "lease_ids", "session_ids", "resources":
+            for field in "lease_ids", "session_ids", "resources", "lost":
                 groups.setdefault((sign.namespace, sign.grant, sign.keep, field), set()).update(getattr(sign, field))
         wide = (each for each in signs if each.holder or each.prefixes or each.cause)
         yield from dict.fromkeys(replace(each, lease_ids=(), session_ids=()) for each in wide)
@@ -137,5 +137,5 @@ class SignsOfLife:
 
 
 def _size(sign: NoteRefusal) -> int:
-    named = len(sign.lease_ids) + len(sign.session_ids) + RESOURCE_WEIGHT * len(sign.resources)
+    named = len(sign.lease_ids) + len(sign.session_ids) + RESOURCE_WEIGHT * (len(sign.resources) + len(sign.lost))
     return named + (HOLDER_WEIGHT if sign.holder or sign.prefixes else 1)

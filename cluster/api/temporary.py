@@ -23,9 +23,9 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, TOKEN_LIMIT, CleanupSpec, LeaseState, Resource, Tombstone
+from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, Resource, Tombstone
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Reason, Refused, TargetKept
+from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Outcome, Reason, Refused, TargetKept
 from garbagetruck.cluster.machine.standings import Ownership
 from garbagetruck.v1 import temporary_pb2
 
@@ -188,14 +188,17 @@ def _deny_owner(call: Call, place: temporary_pb2.Place) -> None:
 
 async def _require_in_bucket(call: Call, place: temporary_pb2.Place, cleanup: CleanupSpec) -> None:
     """Only the store can tell a cleaned object from a permanent one."""
-    is_there = None
-    with suppress(TimeoutError):
-        async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
-            is_there = await call.node.cleanups.is_there(cleanup.handler, dict(cleanup.parameters))
-    if is_there is None:
+    if (is_there := await _is_there(call, cleanup)) is None:
         raise _owner_unknown(place, "this node gets no answer from its bucket; try again")
     if not is_there:
         raise _gone(place, "is gone, or was never written")
+
+
+async def _is_there(call: Call, cleanup: CleanupSpec) -> bool | None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(call.timeout_s * OBSERVE_SHARE):
+            return await call.node.cleanups.is_there(cleanup.handler, dict(cleanup.parameters))
+    return None
 
 
 def _owner_unknown(place: temporary_pb2.Place, why: str) -> CallError:
@@ -213,7 +216,7 @@ async def _find(call: Call, request: Naming) -> _Thing:
     if is_in_block and _is_leased_by_caller(call, thing := _look_up(call, place)):
         return thing  # the block may have outlived its ticket
     if lease is None:
-        raise errors.of_reason("GONE", tickets.UNKNOWN)
+        raise await _unknown_ticket(call, place)
     thing, is_for_permanent = _look_up(call, place), lease.resource.startswith(PERMANENT)
     owner = thing.ownership.owner
     if owner is not None and tickets.is_for(lease, owner):
@@ -232,6 +235,38 @@ async def _find(call: Call, request: Naming) -> _Thing:
     raise _gone(
         thing.place, "is no longer tracked" if lease.state is LeaseState.ACTIVE else f"went: its ticket {ended}"
     )
+
+
+async def _unknown_ticket(call: Call, place: temporary_pb2.Place) -> CallError:
+    """A receiver drops the message of a ticket that is called gone. So one that may be lost gets another error."""
+    location = places.location_of(place)
+    if not call.node.machine.was_restored_recently or not await _may_lack_ticket(call, _match(call, place)):
+        return errors.of_reason("GONE", "the cluster does not know this ticket: it has ended, or its thing is gone")
+    message = (
+        f"the cluster was restored, and may have lost the ticket for {location}; keep the message, and have its sender"
+        " `use` that thing and hand it over again"
+    )
+    return errors.of_reason("TICKET_LOST", message, field="ticket", location=location)
+
+
+async def _may_lack_ticket(call: Call, thing: _Thing) -> bool:
+    """Anybody can write a ticket, so the answer tells of a plain name only those who may inspect it."""
+    machine, found, sight = call.node.machine, thing.ownership, call.rights.sight
+    if thing.cleanup is None:
+        return True
+    if not (DRAWN_NAME.search(thing.place.path) or sight.covers("") or sight.may_clean(thing.cleanup.target)):
+        return True
+    if (owner := found.owner) is None:
+        is_settled = found.is_kept
+    else:
+        is_going = found.is_going and not owner.restored
+        is_settled = found.is_kept or is_going or owner.drawn_in == machine.incarnation
+        is_settled |= not machine.will_be_cleaned(owner)
+    if is_settled:
+        return False
+    is_there = await _is_there(call, thing.cleanup)
+    was_cleaned = isinstance(machine.resource(call.namespace, places.location_of(thing.place)), Tombstone)
+    return not was_cleaned if is_there is None else is_there
 
 
 async def _begin(call: Call, request: Naming) -> None:
@@ -309,11 +344,6 @@ def _gone(place: temporary_pb2.Place, what: str) -> CallError:
 
 async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.KeepResponse:
     machine = call.node.machine
-    errors.require_range("earlier_token", request.earlier_token, TOKEN_LIMIT)
-    if request.earlier_token:
-        await call.read()
-        if not machine.backup_lacked(request.earlier_token, request.earlier_lease_id):
-            return temporary_pb2.KeepResponse()
     for tries_left in reversed(range(KEEP_TRIES_MAX)):
         thing = await _find_to_keep(call, request)
         if thing.cleanup is None:
@@ -341,7 +371,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             return temporary_pb2.KeepResponse(place=thing.place, token=outcome.token)
         assert isinstance(outcome, Refused), outcome
         if not tries_left or request.is_destination or outcome.reason is not Reason.TARGET_IN_USE:
-            raise errors.of_refusal(_explained(outcome, location))
+            accepted(explained(outcome, location), TargetKept)
     raise AssertionError("the last attempt always raises or returns")
 
 
@@ -369,8 +399,10 @@ async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place
         raise errors.invalid("place", f"{place.path} cannot be kept: {doubt}; {remedy}")
 
 
-def _explained(refusal: Refused, location: str) -> Refused:
+def explained(refusal: Outcome, location: str) -> Outcome:
     """The machine's words name targets, and resources that the caller may not see."""
+    if not isinstance(refusal, Refused):
+        return refusal
     if refusal.reason is Reason.TARGET_IN_USE:
         why = (
             "has a lease with a cleanup, which would delete it; keep that resource, or choose a name that nobody leases"

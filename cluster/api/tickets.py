@@ -22,7 +22,6 @@ from garbagetruck.v1 import lease_pb2, temporary_pb2
 SECRET_BYTES = 16
 CHECKSUM_BYTES = 4
 TICKET_FORM = re.compile(rf"{TICKET_PREFIX}[\w-]*", re.ASCII)
-UNKNOWN = "the cluster does not know this ticket: it ended a while ago, or was lost in a restore"
 
 
 class Ticket(msgspec.Struct, array_like=True, frozen=True):
@@ -84,5 +83,6 @@ def generation_for(call: Call, asked: lease_pb2.AcquireRequest | lease_pb2.Acqui
     if lease is not None and isinstance(resource, Resource) and is_for(lease, resource):
         return asked.generation or resource.generation
     if not machine.takes_back(namespace, asked.resource, asked.generation, asked.holder, asked.session_id):
-        call.rights.refuse(UNKNOWN if lease is None else "the ticket's thing is gone", "GONE", field="ticket")
+        why = "the cluster does not know the ticket" if lease is None else "the ticket's thing is gone"
+        call.rights.refuse(why, "GONE", field="ticket")
     return asked.generation

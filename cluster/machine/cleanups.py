@@ -18,7 +18,17 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import brakes, endings, keeps, leases, obstacles, resources, sentences, transitions
+from garbagetruck.cluster.machine import (
+    brakes,
+    endings,
+    keeps,
+    leases,
+    obstacles,
+    quarantine,
+    resources,
+    sentences,
+    transitions,
+)
 from garbagetruck.cluster.machine.endings import End, Ending
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
@@ -591,7 +601,7 @@ def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReport
 
 def mark_restored(state: State) -> None:
     """Mark the resources whose cleanups have begun. It does nothing outside the quarantine after a restore."""
-    if not state.features.restored_steps or obstacles.quarantine_left_ms(state) is None:
+    if not state.features.restored_steps or quarantine.left_ms(state) is None:
         return
     states = (ResourceState.DUE, ResourceState.DEAD_LETTER)
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
@@ -750,8 +760,8 @@ def _held(resource: Resource, action: str = "finishing its cleanup") -> Refused 
 
 def _attempted_before(state: State, resource: Resource) -> Refused | None:
     """Refuse during a quarantine: the restore voided the claims, but could not stop their executors."""
-    left_ms = obstacles.quarantine_left_ms(state)
-    if left_ms is None or not resource.claims:
+    left_ms = quarantine.left_ms(state)
+    if left_ms is None or not resource.claims or resource.drawn_in == state.incarnation:
         return None
     return Refused(
         Reason.RESOURCE_BEING_CLEANED,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine import kinds
+from garbagetruck.cluster.machine import kinds, quarantine
 from garbagetruck.cluster.machine.comeback_tables import Absence, Admission, Returning
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, ResourceKey, Session
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession
@@ -76,22 +76,21 @@ def awaits_session(state: State, namespace: str, holder: str) -> bool:
     return state.features.comebacks and state.returning.counts[namespace, holder] < absent
 
 
-def is_in_quarantine(state: State) -> bool:
-    quarantine = state.quarantine
-    has_ended = quarantine is None or (quarantine.until_ms is not None and quarantine.until_ms <= state.clock_ms)
-    return state.features.comebacks and not has_ended
+def _is_in_quarantine(state: State, namespace: str) -> bool:
+    return state.features.comebacks and quarantine.left_ms(state, namespace) is not None
 
 
 def follows_restore(state: State, operation: AcquireLease) -> bool:
     """Whether it names a lease from before the latest restore, since which nothing has been cleaned."""
     generation = operation.lost_generation
-    return bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation and is_in_quarantine(state)
+    is_earlier = bool(generation) and generation >> TOKEN_COUNTER_BITS < state.incarnation
+    return is_earlier and _is_in_quarantine(state, operation.namespace)
 
 
 def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
     if isinstance(operation, OpenSession):
         is_awaited = operation.resumes and awaits_session(state, operation.namespace, operation.holder)
-        return is_awaited or (operation.resumes and is_in_quarantine(state))
+        return is_awaited or (operation.resumes and _is_in_quarantine(state, operation.namespace))
     if not operation.generation and not operation.lost_generation:
         return False
     key, session = (operation.namespace, operation.resource), state.sessions.get(operation.session_id)

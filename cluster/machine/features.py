@@ -217,6 +217,8 @@ class Features:
     """An open ticket admits one lease at a time past alarms, quotas and rates: see `comebacks`."""
     target_keeps = Since(10)
     """A target can be kept without a lease, and a restore records where its backup ended: see `target_keeps`."""
+    namespace_waits = Since(10)
+    """After a restore each namespace has its own wait, which spares new names: see `quarantine`."""
     moved_things = Since(10)
     """A release can say that the thing's name is gone. A cleanup that then finds nothing raises no alarm."""
     first_due_times = Since(10)

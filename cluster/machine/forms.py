@@ -88,6 +88,7 @@ FORMS = (
     Form(17, 8, op.AcquireLease, "generation"),
     Form(18, 9, op.AcquireLease, "only_comeback"),
     Form(27, 10, op.AcquireLease, "ticket_id"),
+    Form(29, 10, op.AcquireLease, "is_drawn"),
     Form(11, 1, op.RenewLeases, "ttl_ms"),
     Form(93, 7, op.RenewLeases, "caller"),
     Form(12, 1, op.ReleaseLeases, "keep_resource"),
@@ -111,6 +112,7 @@ FORMS = (
     Form(25, 9, op.CloseSession, "actor", on_behalf=True),
     Form(90, 7, op.NoteRefusal, "keep"),
     Form(94, 8, op.NoteRefusal, "cause"),
+    Form(121, 10, op.NoteRefusal, "lost"),
     # Resources and cleanups
     Form(30, 1, op.PlaceHold, "reason"),
     Form(98, 7, op.PlaceHold, "caller"),
@@ -135,6 +137,7 @@ FORMS = (
     # Pauses, brakes and settings
     Form(44, 1, op.PauseCleanups, "reason"),
     Form(45, 1, op.ResumeCleanups, "release_brake"),
+    Form(122, 10, op.ResumeCleanups, "end_wait"),
     Form(70, 4, op.OpenBreaker, "pause_ms_max"),
     Form(71, 4, op.CloseBreaker, "reason"),
     Form(72, 4, op.SetFleetBrake, "given"),

@@ -384,6 +384,7 @@ class Queue(NamedTuple):
     handler: str
     lost_a_lease: bool
     tried: bool
+    drawn_in: int
 
 
 _queue = lru_cache(maxsize=256)(Queue)
@@ -392,7 +393,7 @@ _queue = lru_cache(maxsize=256)(Queue)
 
 def queue_of(resource: Resource) -> Queue:
     assert resource.cleanup is not None, "what is due has a cleanup"
-    return _queue(resource.cleanup.handler, resource.lost_a_lease, resource.attempts > 0)
+    return _queue(resource.cleanup.handler, resource.lost_a_lease, resource.attempts > 0, resource.drawn_in)
 
 
 class ReadyIndex:

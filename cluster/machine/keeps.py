@@ -205,12 +205,19 @@ def remember(state: State, resource: Resource) -> None:
     state.unkeepings.discard(resource.key)
     if not _remembers(state):
         return
-    name = _of_name(state, *resource.key)
     if resource.cleanup is None:
-        state.keeps.add(resource.namespace, Keep(name, NOTHING, NOTHING, _now_s(state)), ())
+        remember_name(state, *resource.key)
+        return
+    name = _of_name(state, *resource.key)
     for each in resource.cleanups_left:
         _add(state, resource.namespace, name, each.target)
     _evict(state, 1)
+
+
+def remember_name(state: State, namespace: str, name: str) -> None:
+    if _remembers(state):
+        state.keeps.add(namespace, Keep(_of_name(state, namespace, name), NOTHING, NOTHING, _now_s(state)), ())
+        _evict(state, 1)
 
 
 def remember_target(state: State, namespace: str, name: str, target: str) -> None:

@@ -9,6 +9,8 @@ An accepted renewal replaces these facts. They count only at an expiry, so a str
 a resource. Only an operator removes the hold: a new lease under the same holder name may be another process's.
 
 A refused `keep_resource` also places a hold at once, because its lease may still be renewed, or end with its session.
+So does a call that repeats a lease or keep that a restore has lost. If the restore has lost the resource, too, the
+hold waits until its maker registers it again.
 
 A `Lockout` is stored under a lease's id, or under a key with a control character, which no id contains. It is removed
 with its lease, its session, or its holder's last lease. The few marks about many holders stay: one for each cause, and
@@ -18,11 +20,12 @@ one for each prefix of a refused grant. They mean nothing to leases that are new
 from collections.abc import Iterator
 from itertools import islice
 
-from garbagetruck.cluster.machine import brakes, sentences, transitions
+from garbagetruck.cluster.machine import brakes, quarantine, sentences, transitions
 from garbagetruck.cluster.machine.model import (
     EXPIRY,
     KEEP_REFUSED_HOLD,
     REFUSED_HOLD,
+    AwaitedHold,
     EndedLease,
     EndedSession,
     EventType,
@@ -31,6 +34,7 @@ from garbagetruck.cluster.machine.model import (
     Lockout,
     LockoutCause,
     Resource,
+    ResourceKey,
     Session,
 )
 from garbagetruck.cluster.machine.operations import Caller, NoteRefusal
@@ -45,6 +49,8 @@ HOLDER_AGAIN_MS = 1_000
 """How often the refusal of a whole holder is recorded again. It has to cover the leases that were renewed since."""
 TIMERS_MS_MAX = 86_400_000
 """A timer that ends later than this after the API's certificate is valid again gets no hold for that."""
+AWAITED_HOLDS_MAX = 20_000
+"""Beyond this, the oldest are dropped."""
 AUTHORITY_MISSING = 1
 """Stands for the expiry of a client's certificate whose authority was removed."""
 
@@ -103,6 +109,9 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
         _hold(state, lease, hold_id, why)
     for resource, holder in _unheld_orphans(state, refusal):
         _place(state, resource, REFUSED_HOLD, why, holder)
+    for awaited in _unheld_losses(state, refusal):
+        state.awaited_holds.keep((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
+        place_awaited(state, (awaited.namespace, awaited.name))
     return Acknowledged()
 
 
@@ -112,7 +121,31 @@ def is_news(state: State, refusal: NoteRefusal) -> bool:
         return True
     if _unmarked_prefixes(state, refusal) or any(_unmarked(state, refusal)) or any(_unheld_orphans(state, refusal)):
         return True
-    return any(_unprotected(state, *each) for each in _to_hold_now(state, refusal))
+    return any(_unheld_losses(state, refusal)) or any(
+        _unprotected(state, *each) for each in _to_hold_now(state, refusal)
+    )
+
+
+def _unheld_losses(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
+    """Only one hold waits for a name. That of a keep says more."""
+    hold_id = KEEP_REFUSED_HOLD if refusal.keep else REFUSED_HOLD
+    for name in refusal.lost if quarantine.is_recent(state) else ():
+        resource, known = state.resources.get(key := (refusal.namespace, name)), state.awaited_holds.get(key)
+        if resource is not None and resource.cleanup is not None:
+            is_needed = _needs(state, resource, hold_id)
+        else:
+            is_needed = known is None or known.hold_id not in (hold_id, KEEP_REFUSED_HOLD)
+        if is_needed:
+            yield AwaitedHold(*key, hold_id)
+
+
+def place_awaited(state: State, key: ResourceKey) -> None:
+    """Place the hold that waits for this name, if its resource has a cleanup by now."""
+    awaited = state.awaited_holds.rows.get(key)
+    if awaited is not None and (resource := state.resources.get(key)) is not None and resource.cleanup is not None:
+        state.awaited_holds.pop(key)
+        if _needs(state, resource, awaited.hold_id):
+            _place(state, resource, awaited.hold_id, sentences.lost_in_restore(), "")
 
 
 def _cause_is_news(state: State, cause: LockoutCause) -> bool:

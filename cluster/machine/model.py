@@ -508,6 +508,8 @@ class Resource(Record, frozen=True):
     """Since the latest acquire, a holder has seen that the thing's name is gone. Feature level 10."""
     first_due_ms: int = 0
     """What `due_ms` was before a retry moved it. Feature level 10. Read it through `State.first_due_ms`."""
+    drawn_in: int = 0
+    """The incarnation in which its name was drawn, if that began with a recent restore. Feature level 10."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -1067,6 +1069,22 @@ class Quarantine(Record, frozen=True):
     """The first stamp at which a cleanup may be claimed again; None before an operator has resumed."""
 
 
+class NamespaceWait(Record, frozen=True):
+    """A namespace's own `Quarantine`, in place of the cluster's. Feature level 10."""
+
+    namespace: str
+    wait_ms: int
+    until_ms: int | None = None
+
+
+class AwaitedHold(Record, frozen=True):
+    """The hold that a name gets when it is given a cleanup: see `lockouts`. Feature level 10."""
+
+    namespace: str
+    name: str
+    hold_id: str
+
+
 class Restore(Record, frozen=True):
     """The beginning of an incarnation."""
 
@@ -1076,7 +1094,7 @@ class Restore(Record, frozen=True):
     """The highest token that the backup had drawn."""
 
 
-class Succession(Record, frozen=True):
+class Succession(Record, frozen=True, omit_defaults=True):
     """The next incarnation, as `restoring.begin_incarnation` begins it."""
 
     incarnation: int
@@ -1087,7 +1105,9 @@ class Succession(Record, frozen=True):
     incarnation_id: str = ""
     """Random. Empty if a reader may lack `Features.incarnation_ids`; then the first leader with a storage draws one."""
     left_out_ttl_ms: int = 0
-    """The longest known TTL among the entries that are not restored."""
+    """The longest known TTL among the entries that are not restored, apart from the next."""
+    left_out_ttls: tuple[tuple[str, int], ...] = ()
+    """(namespace, its longest timer or ticket) among those entries. Feature level 10."""
 
 
 class LaterEntry(Record, frozen=True):

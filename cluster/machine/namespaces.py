@@ -4,7 +4,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, keeps, membership, resources, sentences, sweep
+from garbagetruck.cluster.machine import brakes, keeps, membership, quarantine, resources, sentences, sweep
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -183,8 +183,7 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
     if state.cleanups_paused:
         state.cleanups_paused = False
         state.cleanups_pause_reason = ""
-        if state.quarantine is not None and state.quarantine.until_ms is None:  # its wait counts from the first resume
-            state.quarantine = replace(state.quarantine, until_ms=state.passed_ms(state.quarantine.wait_ms))
+        quarantine.note_resume(state)
         membership.clear_differences(state)
         state.emit(EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.given(operation.reason))
     if braked:
@@ -200,8 +199,11 @@ def resume(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
     if namespace is None:
         return unknown(operation.namespace)
     braked = operation.release_brake and namespace.brake_engaged
+    if operation.end_wait:
+        return _end_wait(state, operation)
     if not namespace.paused and not braked:
         advice = "; its brake is engaged: approve with release_brake" if namespace.brake_engaged else ""
+        advice += "; it waits after a restore: see end_wait" * quarantine.may_end_early(state, namespace.name)
         return Refused(
             Reason.NOT_PAUSED, f"cleanups of namespace {namespace.name!r} are not paused{advice}", "namespace"
         )
@@ -215,3 +217,13 @@ def resume(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
         brakes.release(state, changed.name, sentences.brake_approved(operation.actor, operation.reason))
         brakes.end_fleet_wait(state, changed.name)
     return Acknowledged(changed.revision)
+
+
+def _end_wait(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
+    """It lifts no pause, so that the preview which the operator has seen stays true."""
+    name = operation.namespace
+    if not quarantine.may_end_early(state, name):
+        return Refused(Reason.NOT_PAUSED, f"namespace {name!r} has no wait after a restore to end", "namespace")
+    quarantine.end_early(state, name)
+    state.emit(EventType.CLEANUPS_RESUMED, name, holder=operation.actor, detail=sentences.wait_ended(operation.reason))
+    return Acknowledged(state.namespaces[name].revision)

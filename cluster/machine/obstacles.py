@@ -12,15 +12,15 @@ changes the state. Callers pass in `sweep.blocks_all`, because the sweep depends
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import chain, takewhile
+from itertools import takewhile
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine import brakes, keeps, kinds, resources, sentences
+from garbagetruck.cluster.machine import brakes, keeps, kinds, quarantine, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -28,15 +28,12 @@ from garbagetruck.cluster.machine.model import (
     EMBARGO_MS_MAX,
     LONG_CLAIM_MS_MAX,
     AnswerKind,
-    Claim,
     Hold,
     Lease,
     Namespace,
-    Quarantine,
     Resource,
     ResourceState,
     Revival,
-    Session,
 )
 from garbagetruck.cluster.machine.operations import ClaimCleanup
 from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused
@@ -46,12 +43,12 @@ _RETIMING = "the namespace's new minimum grace is still being applied"
 _UNSWEPT = "expiries are still being swept, and may engage a brake that holds it"
 
 
-def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True) -> list[Wait]:
-    """What stops a whole namespace. The brakes hold only the orphans that `brakes.concerns`."""
+def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True, with_wait: bool = True) -> list[Wait]:
+    """What stops a whole namespace. The brakes and the wait after a restore hold only some orphans: see `_stops_of`."""
     stops = []
     if state.cleanups_paused or namespace.paused:
         stops.append(Wait.PAUSED)
-    if quarantine_left_ms(state) is not None:
+    if with_wait and quarantine.left_ms(state, namespace.name) is not None:
         stops.append(Wait.RESTORED)
     if with_brakes and (namespace.brake_engaged or namespace.cleanups_not_before_ms > state.clock_ms):
         stops.append(Wait.BRAKE)
@@ -65,8 +62,10 @@ def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True) -
 
 def stops_of(state: State, resource: Resource) -> list[Wait]:
     """The stops of its namespace that hold this resource."""
-    stops = _stops_in(state, namespace := state.namespaces.rows[resource.namespace])
-    return stops if not stops or brakes.concerns(state, resource) else _stops_in(state, namespace, with_brakes=False)
+    if not _stops_in(state, namespace := state.namespaces.rows[resource.namespace]):
+        return []
+    with_brakes, with_wait = brakes.concerns(state, resource), quarantine.holds(state, resource)
+    return _stops_in(state, namespace, with_brakes=with_brakes, with_wait=with_wait)
 
 
 # -- Claims ------------------------------------------------------------------------------------------------------------
@@ -100,7 +99,7 @@ def _refusal(state: State, namespace: Namespace, stops: list[Wait]) -> Refused:
     """It has a retry delay only if no stop waits for a person."""
     if Wait.PAUSED in stops or Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged):
         return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
-    if (left_ms := quarantine_left_ms(state)) is not None:
+    if Wait.RESTORED in stops and (left_ms := quarantine.left_ms(state, namespace.name)) is not None:
         why = (
             f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
         )
@@ -119,7 +118,7 @@ def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
     queues, namespace = state.ready.queues(name, host), state.namespaces[name]
     if not _stops_in(state, namespace):
         return list(queues)
-    if _stops_in(state, namespace, with_brakes=False):
+    if _stops_in(state, namespace, with_brakes=False, with_wait=False):
         return []  # no resource has to be decoded
     return [each for each in queues if next(unstopped(state, name, each, host), None) is not None]
 
@@ -228,10 +227,9 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
     if namespace.paused:
         yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
     if Wait.RESTORED in stops:
-        ends_ms = 0 if state.cleanups_paused else state.clock_ms + (quarantine_left_ms(state) or 0)
-        yield Obstacle(
-            Wait.RESTORED, "the cluster was restored, and waits for holders it may not know of any more", ends_ms
-        )
+        ends_ms = 0 if state.cleanups_paused else quarantine.until_ms(state, namespace.name)
+        why = "the cluster was restored, and waits for holders it may not know of any more"
+        yield Obstacle(Wait.RESTORED, why, ends_ms)
     if Wait.BRAKE in stops and namespace.brake_engaged:
         reason = sentences.read_brake_reason(namespace.brake_reason)
         yield Obstacle(Wait.BRAKE, f"{own} is engaged: {reason}", until(brakes.ends_ms(state, namespace.name)))
@@ -297,40 +295,3 @@ def _waiting(state: State, resource: Resource) -> Obstacle:
         )
     detail = "accepted, and not done yet" if answer.kind is AnswerKind.ACCEPTED else "the backend asked to wait"
     return Obstacle(Wait(answer.kind), f"{detail}: {answer.because}", resource.due_ms)
-
-
-# -- The quarantine after a restore (I9) -------------------------------------------------------------------------------
-# No cleanup is claimed until an operator has resumed the whole cluster, and then the longest TTL and every open claim
-# have run out. The wait counts from the first resume: before it, holders may not know that the cluster is back.
-#
-# It covers every cleanup, not only the restored orphans. An acknowledged lease that the state lacks may be on a
-# resource that has other holders, or on a target that a later resource names.
-
-
-def begin_quarantine(state: State, claims: Iterable[Claim], left_out_ttl_ms: int = 0) -> None:
-    """Begin a quarantine, given the open claims and the longest known TTL among the entries that were not restored.
-
-    A second restore does not shorten an unfinished wait.
-    """
-    pending_ms = (
-        state.quarantine.wait_ms if state.quarantine is not None and quarantine_left_ms(state) is not None else 0
-    )
-    claimed = [each.deadline_ms - state.clock_ms for each in claims]
-    state.quarantine = Quarantine(max(longest_ttl_ms(state), left_out_ttl_ms, pending_ms, *claimed))
-
-
-def quarantine_left_ms(state: State) -> int | None:
-    """The remaining wait, or None without a quarantine. Before an operator has resumed, the whole wait."""
-    if state.quarantine is None:
-        return None
-    if state.quarantine.until_ms is None:
-        return state.quarantine.wait_ms
-    return state.quarantine.until_ms - state.clock_ms if state.quarantine.until_ms > state.clock_ms else None
-
-
-def longest_ttl_ms(state: State) -> int:
-    """The longest TTL of leases and sessions. Ended ones count for one more TTL: their holders may not know yet."""
-    active: Iterable[Lease | Session] = chain(state.leases.values(), state.sessions.values())
-    ended = (each for table in (state.ended_leases, state.ended_sessions, state.draining) for each in table.values())
-    recent_ms = (each.ttl_ms for each in ended if each.ended_ms + each.ttl_ms >= state.clock_ms)
-    return max(chain((each.ttl_ms for each in active), recent_ms), default=0)

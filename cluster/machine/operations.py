@@ -179,6 +179,8 @@ class AcquireLease(Entry, frozen=True):
     is_ticket: bool = False
     ticket_id: str = ""
     """The lease of the ticket by which the holder has the resource."""
+    is_drawn: bool = False
+    """The holder has just drawn the names of the resource and its target. It is set only after a recent restore."""
 
 
 class RenewLeases(Entry, frozen=True):
@@ -217,7 +219,8 @@ class KeepTarget(Entry, frozen=True):
     holder: str
     name: str
     """The keep's name, if no resource owns the target."""
-    cleanup: CleanupSpec
+    cleanup: CleanupSpec | None
+    """None: only the name is kept, because a restore has lost the resource, and the caller knows no cleanup."""
     generation: int = 0
     """The owner that is kept with it. Any other owner refuses it."""
     is_destination: bool = False
@@ -307,6 +310,8 @@ class NoteRefusal(Entry, frozen=True):
     """They were valid for `holder`."""
     cause: LockoutCause | None = None
     """No call was refused: holders of any namespace could not connect."""
+    lost: tuple[str, ...] = ()
+    """The call was to acquire these resources again, or with `keep` to keep them again, after a restore."""
 
 
 # -- Resources and cleanups --------------------------------------------------------------------------------------------
@@ -462,6 +467,8 @@ class ResumeCleanups(Entry, frozen=True):
     actor: str
     reason: str
     release_brake: bool = False
+    end_wait: bool = False
+    """End the namespace's wait after a restore."""
 
 
 class OpenBreaker(Entry, frozen=True):

@@ -25,6 +25,7 @@ from garbagetruck.cluster.machine import (
     membership,
     obstacles,
     overdue,
+    quarantine,
     sweep,
     target_keeps,
 )
@@ -54,6 +55,7 @@ from garbagetruck.cluster.machine.model import (
     Namespace,
     Removed,
     Resource,
+    ResourceKey,
     ResourceState,
     Session,
     Tombstone,
@@ -447,8 +449,19 @@ class Queries:
 
     @property
     def quarantine_left_ms(self) -> int | None:
-        """See `obstacles.quarantine_left_ms`."""
-        return obstacles.quarantine_left_ms(self._state)
+        """What is left of the wait that all namespaces have after a restore: see `quarantine.left_ms`."""
+        return quarantine.left_ms(self._state)
+
+    def wait_left_ms(self, namespace: str) -> int | None:
+        """Likewise, of one namespace's wait."""
+        return quarantine.left_ms(self._state, namespace)
+
+    def may_end_wait(self, namespace: str) -> bool:
+        return quarantine.may_end_early(self._state, namespace)
+
+    @property
+    def was_restored_recently(self) -> bool:
+        return quarantine.is_recent(self._state)
 
     def next_deadline_ms(self) -> int | None:
         """A stamp no later than the first one whose sweep has work; the present clock while one is behind."""
@@ -614,9 +627,9 @@ class Queries:
     def ownership(self, target: str) -> Ownership:
         return ownership(self._state, target)
 
-    def backup_lacked(self, token: int, lease_id: str) -> bool:
+    def backup_lacked(self, token: int, lease_id: str, key: ResourceKey) -> bool:
         """See `target_keeps.backup_lacked`."""
-        return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms))
+        return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
     def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
         """Whether the resource has no other lease, no hold, no keep, and no holder that may still take it back."""

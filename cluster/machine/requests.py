@@ -106,8 +106,8 @@ def payload_hash(operation: Repeatable) -> int:
     if isinstance(operation, AcquireLease):
         renewed = operation.renewed and (operation.existing or bool(operation.later))
         operation = replace(operation, entered_ms=0, lease_id="", renewed=renewed, caller=None)
-        if operation.only_comeback or operation.lost_generation or operation.ticket_id:
-            operation = replace(operation, only_comeback=False, lost_generation=0, ticket_id="")
+        if operation.only_comeback or operation.lost_generation or operation.ticket_id or operation.is_drawn:
+            operation = replace(operation, only_comeback=False, lost_generation=0, ticket_id="", is_drawn=False)
     elif isinstance(operation, OpenSession):
         operation = replace(
             operation, entered_ms=0, session_id="", caller=None, resumes=False, only_comeback=False, ticket_id=""

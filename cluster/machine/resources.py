@@ -214,13 +214,17 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
         grace_ms = operation.grace_ms
         if not state.features.retiming:
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
-        attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms)
+        drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
+        attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms, drawn_in)
     else:
         attached = _join(state, operation, resource, lease)
     if operation.unkeep:
         keeps.unkeep(state, attached)
     elif operation.cleanup is None:
         keeps.note_reader(state, attached.key)
+    if state.awaited_holds.rows:
+        lockouts.place_awaited(state, attached.key)
+        return state.resources[attached.key]
     return attached
 
 

@@ -3,7 +3,7 @@
 The recovered state may lack the latest entries. Therefore:
 - Tokens begin at `incarnation * 2^40`, above every token of an earlier incarnation.
 - Every lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
-- All cleanups are paused until an operator resumes, and then wait out a quarantine (see `obstacles`).
+- All cleanups are paused until an operator resumes, and then wait out a quarantine (see `quarantine`).
 - An open claim is void, and counts as an attempt. Its resource is not claimed again before its deadline.
 - A cleanup that had begun does not take a later thing of its name for its own: see `cleanups.mark_restored`.
 - Only the founding members are members, whatever other nodes have on their disks. Noted digests are dropped.
@@ -22,7 +22,7 @@ from isal import isal_zlib
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cluster.machine import cleanups, kinds, obstacles, sentences, snapshot
+from garbagetruck.cluster.machine import cleanups, kinds, migrations, quarantine, sentences, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Machine
@@ -53,6 +53,8 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
     assert succession.members, "somebody begins it"
     state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
+    if min(each.feature_level for each in succession.members) >= Features.namespace_waits.level:
+        migrations.migrate(state, Features.namespace_waits.level)  # the founder would adopt it at once anyway
     if state.features.target_keeps:
         last_token = (state.incarnation << TOKEN_COUNTER_BITS) + state.token_counter
         state.restores.put(incarnation, Restore(incarnation, state.clock_ms, last_token))
@@ -69,9 +71,10 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     lose_time_of_day(state)
     state.emit(EventType.CLUSTER_RESTORED, detail=sentences.restored(incarnation, succession.source))
     claimed = _claimed(state)
-    obstacles.begin_quarantine(
-        state, [each.claim for each in claimed if each.claim is not None], succession.left_out_ttl_ms
-    )
+    if state.features.lease_kinds:
+        kinds.migrate_all(state)
+    left_out = ((quarantine.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
+    quarantine.begin(state, [each.claim for each in claimed if each.claim is not None], left_out)
     _prolong(state)
     for resource in claimed:
         cleanups.void(state, resource)
@@ -87,8 +90,6 @@ def _claimed(state: State) -> list[Resource]:
 
 def _prolong(state: State) -> None:
     """Restart all TTLs. Deadlines only get later, so the old timers fire early and find the new ones."""
-    if state.features.lease_kinds:
-        kinds.migrate_all(state)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
     _restart_ttls(state.leases, [each.id for each in state.leases.values() if not each.session_id], state.clock_ms)
 

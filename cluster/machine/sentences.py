@@ -98,6 +98,10 @@ def holder_displaced() -> Sentence:
     return Sentence("its cleanup would delete the thing of a holder whose lease the restore lost")
 
 
+def lost_in_restore() -> Sentence:
+    return Sentence("a restore lost a lease or keep of it, and its holder's call to repeat that was refused")
+
+
 def certificate_expired() -> Sentence:
     return Sentence("its holder's certificate expired before the lease did")
 
@@ -308,6 +312,10 @@ def entry_skipped(index: int, checksum: int) -> Sentence:
 
 def restored(incarnation: int, source: str) -> Sentence:
     return Sentence(f"incarnation {incarnation}, from {source}")
+
+
+def wait_ended(reason: str) -> Sentence:
+    return Sentence(f"its wait after the restore was ended: {reason}")
 
 
 def paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) -> Sentence:

@@ -13,7 +13,7 @@ import types
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from operator import add, ge
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ import msgspec
 from isal import isal_zlib
 from msgspec.structs import force_setattr
 
-from garbagetruck.cluster.machine import obstacles
+from garbagetruck.cluster.machine import quarantine
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
@@ -616,8 +616,8 @@ class Inspection:
         self._is_over = False
         self.holds = Holdings()
         """Counts over the chunks added so far."""
-        self.longest_ttl_ms = 0
-        """`obstacles.longest_ttl_ms` over the chunks added so far."""
+        self.longest_ttls: dict[str, int] = {}
+        """The `quarantine.longest` of the chunks added so far."""
 
     @property
     def header(self) -> Header:
@@ -658,7 +658,7 @@ class Inspection:
     def _count(self, state: State) -> None:
         """`state` has the rows of one chunk."""
         self._sum = (self._sum + state.digest.value) & DIGEST_MASK
-        self.longest_ttl_ms = max(self.longest_ttl_ms, obstacles.longest_ttl_ms(state))
+        self.longest_ttls = quarantine.longest(chain(self.longest_ttls.items(), quarantine.ttls_in(state)))
         self.holds = Holdings(*map(add, self.holds, Queries(state).holdings()))
 
 

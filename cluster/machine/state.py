@@ -48,6 +48,7 @@ from garbagetruck.cluster.machine.model import (
     UNRENEWED,
     AnswerKind,
     Arrival,
+    AwaitedHold,
     Bounds,
     Breaker,
     Chronicle,
@@ -72,6 +73,7 @@ from garbagetruck.cluster.machine.model import (
     Marked,
     MemberRecord,
     Namespace,
+    NamespaceWait,
     Outcomes,
     Overdue,
     Quarantine,
@@ -356,6 +358,8 @@ class State:
         self.admissions = Table(digest, 94, Admission, _id)
         self.timer_renewers = Table(digest, 101, Marked, _resource_key)
         """Those of `renewers` that have made a heartbeat of a timer."""
+        self.namespace_waits = Table(digest, 102, NamespaceWait, lambda each: each.namespace)
+        self.awaited_holds = Table(digest, 103, AwaitedHold, _resource_key)
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
         self.streams = Table(digest, 105, SessionStream, _id)
         self.exits = Table(digest, 106, Marked, _resource_key)

@@ -8,26 +8,28 @@ Invariants:
 - Each keep draws a token, by which its caller can later ask whether a restore has lost it.
 """
 
-from garbagetruck.cluster.machine import comebacks, endings, keeps, lockouts, resources, stores
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, LeaseEnds, Resource
+from garbagetruck.cluster.machine import endings, keeps, lockouts, quarantine, resources, stores
+from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, LeaseEnds, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget
-from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, TargetKept
+from garbagetruck.cluster.machine.outcomes import LeaseView, Reason, Refused, TargetKept
 from garbagetruck.cluster.machine.standings import ownership
 from garbagetruck.cluster.machine.state import State
 
 
 def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
+    if operation.cleanup is None:
+        return _keep_name(state, operation)
     target = operation.cleanup.target
     found = ownership(state, target)
     owner = found.owner
-    if owner is not None and found.is_going:
-        return resources.being_cleaned(state, owner)
-    if owner is not None and owner.generation == operation.generation and not found.is_part:
+    if owner is not None and owner.generation == operation.generation and not (found.is_part or found.is_going):
         return TargetKept(_keep_owner(state, operation, owner))
-    if operation.is_repeat and comebacks.is_in_quarantine(state):
+    if operation.is_repeat and quarantine.is_recent(state):
         for each in resources.overlapping(state, target):
             if not found.contains_owned or each.generation >> TOKEN_COUNTER_BITS < state.incarnation:
                 lockouts.hold_for_displaced(state, each)
+    if owner is not None and found.is_going:
+        return resources.being_cleaned(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
     is_contested = found.contains_owned and operation.is_destination
     if found.is_going or is_contested or (owner is not None and not is_safe):
@@ -36,6 +38,15 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
         return refusal
     keeps.remember_target(state, operation.namespace, operation.name, target)
     stores.note_use(state, (operation.cleanup,))
+    return TargetKept(state.next_token())
+
+
+def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
+    """Its maker may come back with the cleanups: see `keeps.add_targets`."""
+    resource = state.resources.get((operation.namespace, operation.name))
+    if resource is not None and resource.cleanup is not None:
+        return Refused(Reason.TARGET_IN_USE, f"resource {resource.name!r} has a cleanup by now", "resource")
+    keeps.remember_name(state, operation.namespace, operation.name)
     return TargetKept(state.next_token())
 
 
@@ -48,11 +59,13 @@ def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
     return token
 
 
-def backup_lacked(state: State, token: int, lease: LeaseView | None) -> bool:
+def backup_lacked(state: State, token: int, lease: LeaseView | None, key: ResourceKey) -> bool:
     """Whether a restore has lost a keep. `token`: its own, or that of its `lease`, which the state may not know."""
     later = (each for each in state.restores.values() if each.incarnation > token >> TOKEN_COUNTER_BITS)
     if (restore := next(later, None)) is None:
         return False
     if lease is None:
-        return token > restore.last_token
+        resource = state.resources.get(key)  # it shows that an ended lease, which is forgotten, did not keep it
+        is_unkept = resource is not None and resource.generation <= token and state.will_be_cleaned(resource)
+        return token > restore.last_token or is_unkept
     return lease.end_reason != EndReason.KEPT.value or lease.ended_ms >= restore.clock_ms

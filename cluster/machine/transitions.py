@@ -162,7 +162,7 @@ def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource
 # -- Leases and holds --------------------------------------------------------------------------------------------------
 
 
-def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int) -> Resource:
+def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, drawn_in: int = 0) -> Resource:
     """Begin a generation with its first lease."""
     resource = Resource(
         namespace=lease.namespace,
@@ -178,6 +178,7 @@ def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_
         fencing_token=lease.token,
         created_ms=state.clock_ms,
         steps=_steps(cleanups),
+        drawn_in=drawn_in,
     )
     state.add_resource(resource)
     return resource

@@ -140,7 +140,8 @@ def _check_release(operation: ReleaseLeases, _: Bounds) -> None:
 def _check_keep(operation: KeepTarget, _: Bounds) -> None:
     _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
     _text("place", operation.name, TARGET_BYTES_MAX)
-    _check_cleanup(operation.cleanup)
+    if operation.cleanup is not None:
+        _check_cleanup(operation.cleanup)
     _number("generation", operation.generation, 0, TOKEN_LIMIT)
 
 
@@ -185,10 +186,8 @@ def _check_refusal(operation: NoteRefusal, _: Bounds) -> None:
     for field, ids in (("lease_ids", operation.lease_ids), ("session_ids", operation.session_ids)):
         if ids:
             _ids(field, ids)
-    if len(operation.resources) > ITEMS_PER_OPERATION_MAX:
-        raise _Bad(
-            "resources", f"has {len(operation.resources)} entries; at most {ITEMS_PER_OPERATION_MAX} are allowed"
-        )
+    if (count := max(len(operation.resources), len(operation.lost))) > ITEMS_PER_OPERATION_MAX:
+        raise _Bad("resources", f"has {count} entries; at most {ITEMS_PER_OPERATION_MAX} are allowed")
     for prefix in operation.prefixes:
         _text("prefixes", prefix, HOLDER_BYTES_MAX, empty=True)
 

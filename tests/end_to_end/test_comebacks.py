@@ -375,7 +375,7 @@ async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     await begin(holder, cluster)
     cluster.restore(backup)
     log.one(log.resuming())
-    log.outlast(cluster.machine.quarantine_left_ms)
+    log.outlast(cluster.machine.wait_left_ms("default"))
     cluster.api.gateway.clock_ms = log.at_ms
     log.one(log.reporting(log.claim("a").token, name="a"))
     await holder.lost()

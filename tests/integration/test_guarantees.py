@@ -151,7 +151,7 @@ def restore(log):
 
 def resume(log):
     log.one(log.resuming())
-    log.outlast(log.machine.quarantine_left_ms or 0)
+    log.outlast(log.machine.wait_left_ms("default") or 0)
 
 
 def come_back(log, name="r"):

@@ -1,6 +1,5 @@
 """Runs that are steered towards one situation. Each holds for every seed, and runs seeds until it has met its case."""
 
-import re
 import statistics
 
 import pytest
@@ -9,7 +8,6 @@ from garbagetruck.chaos.mutants.stale_proposals import let_proposals_stray
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
 from garbagetruck.chaos.simulator import plan, simulation
-from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate
 from tests.simulation.seeds import SEEDS as PASSING
 
@@ -46,22 +44,6 @@ def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
         if strayed:
             break
     assert strayed
-
-
-@pytest.mark.parametrize(
-    ("jobs", "ticket_ttls_s", "violation"),
-    [
-        (("temp", "take_over"), (8.0,), "has a ticket, and is called gone: .* lost in a restore"),
-        pytest.param(("temp",), (1.0,), "I4: tmp/.* should be gone", marks=pytest.mark.long),
-    ],
-    ids=["lost ticket", "long ticket"],
-)
-def test_known_faults_of_restores_are_found_without_their_excuse(monkeypatch, jobs, ticket_ttls_s, violation):
-    monkeypatch.setattr(ApplicationOracle, "EXCUSES_RESTORES", False)
-    monkeypatch.setattr(plan, "SIZES", [plan.ONE])
-    monkeypatch.setattr(simulation, "TICKET_TTLS_S", ticket_ttls_s)
-    found = (each for seed in SEEDS for each in simulate(seed, ("restore", *jobs)).violations)
-    assert any(re.search(violation, each) for each in found)
 
 
 @pytest.mark.long

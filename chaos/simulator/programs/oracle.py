@@ -14,7 +14,6 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
 
 TEMPORARY = "tmp/"
 """The folder of `temp_file` and `temp_dir`."""
@@ -72,9 +71,6 @@ class Ticket:
 class ApplicationOracle:
     """`existing` is the store's content. Programs add their blocks and intents, and remove refused intents."""
 
-    EXCUSES_RESTORES: ClassVar[bool] = True
-    """Whether the known faults of restores are excused, which chaos/README.md lists. Without them, remove this."""
-
     existing: Container[str]
     fail: Callable[[str], None]
     now_ns: Callable[[], int] = lambda: 0
@@ -116,7 +112,7 @@ class ApplicationOracle:
         """`use` has refused a thing, or `take_over` a ticket."""
         is_kept = any(each.answered_ns <= asked_ns for each in _about(thing, self.confirmations))
         is_promised = self._protects(ticket) if ticket else is_kept and not self.may_lose_keep(thing)
-        if ticket and ticket.is_lost and not self.EXCUSES_RESTORES:
+        if ticket and ticket.is_lost:
             is_promised = self._protects(replace(ticket, is_lost=False)) and not self.was_confirmed([thing])
         if is_promised and thing in self.existing:
             self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")

@@ -247,7 +247,7 @@ class Program:
                     yield lease
                 if keep:
                     intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
-                    intent.outlasts_restore = lambda: not oracle.EXCUSES_RESTORES and self._repeats(session, asked_ns)
+                    intent.outlasts_restore = lambda: self._repeats(session, asked_ns)
                     oracle.confirmations.append(intent)
         except LeaseLost:
             if intent in oracle.confirmations and not intent.may_be_undone:

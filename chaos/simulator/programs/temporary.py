@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.programs.oracle import TEMPORARY, Block, Intent, Ticket
-from garbagetruck.chaos.simulator.programs.program import CONFINED, TTL_S, JobFailed, Program
+from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
 from garbagetruck.chaos.simulator.programs.stores import BUCKET
 from garbagetruck.client.errors import (
     InvalidArgument,
@@ -77,7 +77,7 @@ async def _receive(program: Program, *, is_explicit: bool) -> None:
     try:
         with _telling_if_gone(program, ticket.thing, ticket):
             async with (program.truck.use if is_explicit else program.truck.take_over)(ticket.text, ttl=TTL_S) as held:
-                with _running(program, held, asked_ns, ticket) as block:
+                with _running(program, held, asked_ns) as block:
                     await _work(program, held, block)
                     if is_explicit and program.chance.happens(RETRIES_LATER):
                         return
@@ -115,7 +115,7 @@ def _telling_if_gone(program: Program, thing: str, ticket: Ticket | None = None)
 
 
 @contextmanager
-def _running(program: Program, held: AsyncTemporary, asked_ns: int, ticket: Ticket | None = None) -> Iterator[Block]:
+def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
     oracle, lease, thing = program.oracle, held.lease, held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
     is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
@@ -125,8 +125,7 @@ def _running(program: Program, held: AsyncTemporary, asked_ns: int, ticket: Tick
     is_warned = had_no_handler and not lease and not thing.startswith(TEMPORARY)
 
     def is_excused() -> bool:
-        has_no_right = ticket is not None and ticket.is_lost and program.name in CONFINED and oracle.EXCUSES_RESTORES
-        return has_no_right or is_warned or is_lost() or oracle.may_lose_keep(thing)
+        return is_warned or is_lost() or oracle.may_lose_keep(thing)
 
     block = Block(program.name, things, is_excused, session_id)
     oracle.granted(block, lease.generation if lease else 0)
@@ -155,7 +154,7 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
     if lease and lease.lost.is_given_back:
         return await held.keep()
     intent = Intent(lease.resource if lease else str(held), block.things, sent_ns)
-    if lease and (is_maker or program.name not in CONFINED or not oracle.EXCUSES_RESTORES):
+    if lease:
         intent.outlasts_restore = lambda: (
             program.troubled_until_ns < sent_ns or (is_maker and lease.generation in oracle.lost_tokens)
         )

@@ -11,7 +11,7 @@ Invariants:
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -37,7 +37,7 @@ from garbagetruck.cluster.backup.recovery.sources import (
     StoredSource,
     checksum_to_skip,
     find_base_snapshot,
-    longest_ttl_behind,
+    longest_ttls_behind,
     plan,
     read,
     reading,
@@ -46,7 +46,7 @@ from garbagetruck.cluster.backup.recovery.sources import (
 )
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, described, open_storage
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
-from garbagetruck.cluster.machine import features, restoring
+from garbagetruck.cluster.machine import features, quarantine, restoring
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, MemberRecord, Succession
 from garbagetruck.cluster.machine.queries import Holdings, Queries
@@ -162,7 +162,7 @@ class Restored(Generic[SourceT]):
     For a restore from the storage it covers only the snapshot, if any, and not the later entries.
     """
     wait_ms: int | None
-    """The quarantine after an operator resumes cleanups. None if it is known only once the node has started."""
+    """The longest wait after an operator resumes cleanups. None if it is known only once the node has started."""
 
     @property
     def incarnation(self) -> int:
@@ -199,7 +199,7 @@ def restore(
         state, holds = found.state, Queries(found.state).holdings()
         begin_incarnation(state, succession)
         assert state.quarantine is not None, "a restore begins one"
-        wait_ms = state.quarantine.wait_ms
+        wait_ms = max([state.quarantine.wait_ms, *(each.wait_ms for each in state.namespace_waits.values())])
         # One entry further, so that no two incarnations have two states at one index.
         index, snapshot_id = found.last_index + 1, random.randbytes(ID_BYTES).hex()
         write_folder(folder, identity, Beginning(pieces(state, index, found.term), snapshot_id, index, found.term))
@@ -207,7 +207,7 @@ def restore(
 
 
 def successor(
-    settings: NodeSettings, new: Incarnation, *, origin: str, random: Random, left_out_ttl_ms: int = 0
+    settings: NodeSettings, new: Incarnation, *, origin: str, random: Random, left_out: Mapping[str, int] | None = None
 ) -> tuple[NodeIdentity, Succession]:
     """The founding node's identity and the succession of a new incarnation. `origin` describes the source."""
     identity = NodeIdentity(
@@ -218,7 +218,11 @@ def successor(
         has_journal=False,
     )
     founder = _founder(settings, identity)
-    return identity, Succession(new.number, (founder,), origin, new.id, left_out_ttl_ms)
+    ttls = dict(left_out or {})
+    if not features.at(settings.node.feature_level).namespace_waits:
+        ttls = {quarantine.CLUSTER: quarantine.longest_ms(ttls)}
+    for_all_ms = ttls.pop(quarantine.CLUSTER, 0)
+    return identity, Succession(new.number, (founder,), origin, new.id, for_all_ms, tuple(sorted(ttls.items())))
 
 
 def check_level(settings: NodeSettings, needed: int) -> None:
@@ -433,10 +437,8 @@ async def _restore(
         _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)  # includes the last writes
         source = await read_up_to(found, base=base)
         origin = f"{source.location} at entry {source.last_index}"
-        left_out_ttl_ms = await longest_ttl_behind(storage, found, source)
-        identity, succession = successor(
-            settings, incarnation, origin=origin, random=random, left_out_ttl_ms=left_out_ttl_ms
-        )
+        left_out = await longest_ttls_behind(storage, found, source)
+        identity, succession = successor(settings, incarnation, origin=origin, random=random, left_out=left_out)
         index = source.last_index + 1  # so that no two incarnations have two states at one index
         pieces = first_snapshot_pieces(storage, source, succession, index=index, skips=skips)
         beginning = Beginning(blocking_iterator(pieces), random.randbytes(ID_BYTES).hex(), index, source.term)

@@ -26,6 +26,7 @@ from garbagetruck.cluster.backup.recovery.errors import (
     unreadable_file,
 )
 from garbagetruck.cluster.config.settings import NodeSettings
+from garbagetruck.cluster.machine import quarantine
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable, decode_batch, require_readable
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Bounds
@@ -384,14 +385,14 @@ def _founds_cluster(payload: bytes) -> bool:
         return False
 
 
-async def longest_ttl_behind(storage: Storage, plan: Plan, source: StoredSource) -> int:
-    """The longest known TTL among the leases that the restore leaves out; 0 if there is none.
+async def longest_ttls_behind(storage: Storage, plan: Plan, source: StoredSource) -> dict[str, int]:
+    """The `quarantine.longest` known TTLs among the leases that the restore leaves out.
 
     Such a lease may still be held, and its holder need not renew until most of the TTL has passed. That includes the
     leases of later incarnations, which are left out entirely. The archive shows the requested TTLs. Where it was
     trimmed or has a gap, a later snapshot shows the leases that were held.
     """
-    longest_ms = await _longest_held(storage, plan.incarnation, source.last_index)
+    ttls = await _longest_held(storage, plan.incarnation, source.last_index)
     most_ms = (Bounds() if source.found is None else source.found.header.bounds).ttl_ms_max
     left_out = [
         (plan.incarnation, max(each.first_index, source.last_index + 1), each.last_index) for each in plan.spans
@@ -399,18 +400,18 @@ async def longest_ttl_behind(storage: Storage, plan: Plan, source: StoredSource)
     for reservation in await storage.incarnations.reserved():
         if (number := reservation.incarnation.number) > plan.incarnation:
             left_out += [(number, each.first_index, each.last_index) for each in await storage.archive.spans(number)]
-            longest_ms = max(longest_ms, await _longest_held(storage, number, 0))
+            ttls |= await _longest_held(storage, number, 0)
     for incarnation, first_index, last_index in left_out:
         async for payload in _readable(storage, incarnation, first_index, last_index):
             with suppress(Unreadable, FormatTooNew):  # Raft's own entries are no batches
-                asked = [getattr(each, "ttl_ms", 0) for each in decode_batch(payload).operations]
-                longest_ms = max([longest_ms, *(each for each in asked if each <= most_ms)])
-    return longest_ms
+                asked = quarantine.ttls_asked(decode_batch(payload).operations)
+                ttls.update(quarantine.longest(each for each in asked if each[1] <= most_ms).items())
+    return quarantine.longest(ttls)
 
 
-async def _longest_held(storage: Storage, incarnation: int, behind_index: int) -> int:
-    """The longest TTL in the incarnation's latest snapshot after `behind_index`; 0 without one."""
-    longest_ms = 0
+async def _longest_held(storage: Storage, incarnation: int, behind_index: int) -> set[quarantine.Ttl]:
+    """The longest TTLs in the incarnation's latest snapshot after `behind_index`, if there is one."""
+    ttls: set[quarantine.Ttl] = set()
     for each in await storage.snapshots.whole():
         if each.header.incarnation.number != incarnation or each.header.index <= behind_index:
             continue
@@ -420,10 +421,10 @@ async def _longest_held(storage: Storage, incarnation: int, behind_index: int) -
                 pieces.add(piece)
             pieces.finish()
         except (SnapshotDamaged, SnapshotUnknown, SnapshotUnfit):
-            longest_ms = max(longest_ms, pieces.found.longest_ttl_ms)  # partial: also read the next snapshot
+            ttls.update(pieces.found.longest_ttls.items())  # partial: also read the next snapshot
         else:
-            return max(longest_ms, pieces.found.longest_ttl_ms)
-    return longest_ms
+            return ttls.union(pieces.found.longest_ttls.items())
+    return ttls
 
 
 async def _readable(storage: Storage, incarnation: int, first_index: int, last_index: int) -> AsyncIterator[bytes]:

@@ -828,6 +828,7 @@ class ResumeRequest(_message.Message):
     ALL_NAMESPACES_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     RELEASE_BRAKE_FIELD_NUMBER: _builtins.int
+    END_WAIT_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace. Empty = "default", unless `all_namespaces` is set; then it must be empty."""
     request_id: _builtins.str
@@ -840,6 +841,10 @@ class ResumeRequest(_message.Message):
     """Release the brake as well: the namespace's, or with `all_namespaces` the fleet's, and no namespace's own. Approves
     the deletion of everything that is due because of the expiries that tripped it.
     """
+    end_wait: _builtins.bool
+    """Only end the namespace's wait after a restore, which approves the deletion of things whose leases or tickets the
+    restore may have lost. The first minute of the wait stays. Not with `all_namespaces` or `release_brake`.
+    """
     def __init__(
         self,
         *,
@@ -848,10 +853,11 @@ class ResumeRequest(_message.Message):
         all_namespaces: _builtins.bool = ...,
         reason: _builtins.str = ...,
         release_brake: _builtins.bool = ...,
+        end_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_namespaces", b"all_namespaces", "namespace", b"namespace", "reason", b"reason", "release_brake", b"release_brake", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_namespaces", b"all_namespaces", "end_wait", b"end_wait", "namespace", b"namespace", "reason", b"reason", "release_brake", b"release_brake", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -178,7 +178,7 @@ class CleanupServiceServicer:
         """Resumes cleanups.
 
         Errors: NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NOT_PAUSED: neither paused nor, with
-        `release_brake`, braked), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
+        `release_brake`, braked; with `end_wait`: it does not wait), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

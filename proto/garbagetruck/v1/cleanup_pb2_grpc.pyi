@@ -70,7 +70,7 @@ class CleanupServiceStub:
     """Resumes cleanups.
 
     Errors: NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NOT_PAUSED: neither paused nor, with
-    `release_brake`, braked), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
+    `release_brake`, braked; with `end_wait`: it does not wait), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
     """
     CloseBreaker: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.CloseBreakerRequest, _cleanup_pb2.CloseBreakerResponse]
     """Closes a handler's circuit breaker, so that its cleanups go on.
@@ -210,7 +210,7 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         """Resumes cleanups.
 
         Errors: NOT_FOUND (NAMESPACE_NOT_FOUND), FAILED_PRECONDITION (NOT_PAUSED: neither paused nor, with
-        `release_brake`, braked), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
+        `release_brake`, braked; with `end_wait`: it does not wait), INVALID_ARGUMENT (both `namespace` and `all_namespaces`).
         """
 
     @_abc_1.abstractmethod

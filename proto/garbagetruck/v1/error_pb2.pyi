@@ -298,6 +298,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """A thing has no owner, and the node cannot tell yet whether it is permanent.
     Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
     """
+    ERROR_REASON_TICKET_LOST: _ErrorReason.ValueType  # 96
+    """The cluster does not know the ticket, but a restore may have lost it. Metadata: `location`.
+    Remedy: Keep the message. Have the sender use the thing, and hand it over again.
+    """
 
 class ErrorReason(_ErrorReason, metaclass=_ErrorReasonEnumTypeWrapper):
     """Every value of google.rpc.ErrorInfo.reason that this API uses; on the wire without the prefix `ERROR_REASON_`.
@@ -578,6 +582,10 @@ Remedy: Make the thing again. For a ticket that was delivered twice, drop the me
 ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93
 """A thing has no owner, and the node cannot tell yet whether it is permanent.
 Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
+"""
+ERROR_REASON_TICKET_LOST: ErrorReason.ValueType  # 96
+"""The cluster does not know the ticket, but a restore may have lost it. Metadata: `location`.
+Remedy: Keep the message. Have the sender use the thing, and hand it over again.
 """
 Global___ErrorReason: _TypeAlias = ErrorReason  # noqa: Y015
 

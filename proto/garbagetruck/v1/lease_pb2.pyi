@@ -236,6 +236,7 @@ class AcquireRequest(_message.Message):
     LOST_GENERATION_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
+    DRAWN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -289,13 +290,17 @@ class AcquireRequest(_message.Message):
     """
     lost_generation: _builtins.int
     """The holder had a lease in this generation, and a restore has lost it. Earlier resources of this name, or with these
-    targets, had ended by then. So until the restore's quarantine is over they are forgotten without a cleanup, unless
-    they are held or were leased since. 0: none.
+    targets, had ended by then. So while the namespace waits after the restore, they are forgotten without a cleanup,
+    unless they are held or were leased since. If the acquire is denied, the resource gets a hold. 0: none.
     """
     ticket: _builtins.str
     """A ticket for this resource (TemporaryService). It stands in for the grant's `resources`, for the ticket's
     generation only: NOT_FOUND (GONE) if it is for another, or is not known. While it is open, it admits one lease at a
     time past alarms, quotas and rates, and in that lease's session four new resources at a time, for copies.
+    """
+    drawn: _builtins.bool
+    """The caller has just drawn a random name for the resource and its target, so nobody can have leased them before.
+    After a restore, its cleanup then does not wait for lost leases. Never set it when you register a lease anew.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -342,10 +347,11 @@ class AcquireRequest(_message.Message):
         lost_generation: _builtins.int = ...,
         ticket: _builtins.str = ...,
         root: Global___SeenRoot | None = ...,
+        drawn: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "namespace", b"namespace", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
@@ -489,6 +495,7 @@ class AcquireItem(_message.Message):
     LOST_GENERATION_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
+    DRAWN_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes."""
     holder: _builtins.str
@@ -518,6 +525,8 @@ class AcquireItem(_message.Message):
     lost_generation: _builtins.int
     """As in AcquireRequest."""
     ticket: _builtins.str
+    """As in AcquireRequest."""
+    drawn: _builtins.bool
     """As in AcquireRequest."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -556,10 +565,11 @@ class AcquireItem(_message.Message):
         lost_generation: _builtins.int = ...,
         ticket: _builtins.str = ...,
         root: Global___SeenRoot | None = ...,
+        drawn: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "grace_ms", b"grace_ms", "root", b"root"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "cleanup", b"cleanup", "cleanups", b"cleanups", "drawn", b"drawn", "existing", b"existing", "generation", b"generation", "grace_ms", b"grace_ms", "holder", b"holder", "labels", b"labels", "lost_generation", b"lost_generation", "renewed", b"renewed", "request_id", b"request_id", "resource", b"resource", "root", b"root", "session_id", b"session_id", "ticket", b"ticket", "ttl_ms", b"ttl_ms", "unique_request_id", b"unique_request_id", "unkeep", b"unkeep", "unkeep_all", b"unkeep_all"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015

@@ -265,7 +265,7 @@ Global___FindOwnerResponse: _TypeAlias = FindOwnerResponse  # noqa: Y015
 
 @_typing.final
 class KeepRequest(_message.Message):
-    """The thing to keep: exactly one of `place` and `ticket`."""
+    """The thing to keep: exactly one of `place` and `ticket`. A repetition has all that the caller knows of it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -277,6 +277,8 @@ class KeepRequest(_message.Message):
     IS_DESTINATION_FIELD_NUMBER: _builtins.int
     EARLIER_TOKEN_FIELD_NUMBER: _builtins.int
     EARLIER_LEASE_ID_FIELD_NUMBER: _builtins.int
+    RESOURCE_FIELD_NUMBER: _builtins.int
+    CLEANUPS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace. Empty = "default"."""
     request_id: _builtins.str
@@ -295,9 +297,15 @@ class KeepRequest(_message.Message):
     """
     earlier_lease_id: _builtins.str
     """With `earlier_token`: that lease, if there was one."""
+    resource: _builtins.str
+    """With `earlier_token`: the name of the resource that was kept. It gets a hold if the repetition is refused."""
     @_builtins.property
     def place(self) -> Global___Place:
         """The thing. A keep without an owner is named after its path or URL."""
+
+    @_builtins.property
+    def cleanups(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupSpec]:
+        """With `resource`, and without a place or ticket: its cleanups, if the caller knows them."""
 
     def __init__(
         self,
@@ -310,10 +318,12 @@ class KeepRequest(_message.Message):
         is_destination: _builtins.bool = ...,
         earlier_token: _builtins.int = ...,
         earlier_lease_id: _builtins.str = ...,
+        resource: _builtins.str = ...,
+        cleanups: _abc.Iterable[_cleanup_spec_pb2.CleanupSpec] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_lease_id", b"earlier_lease_id", "earlier_token", b"earlier_token", "holder", b"holder", "is_destination", b"is_destination", "namespace", b"namespace", "place", b"place", "request_id", b"request_id", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "earlier_lease_id", b"earlier_lease_id", "earlier_token", b"earlier_token", "holder", b"holder", "is_destination", b"is_destination", "namespace", b"namespace", "place", b"place", "request_id", b"request_id", "resource", b"resource", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -146,7 +146,7 @@ async def test_i1_i9_earlier_restore_awaits_dropped_leases(tmp_path: Path, serve
         await until_archived(node)
     await in_thread(lambda: restore(cluster, tmp_path / "new", Point(index=index)))
     begun = machine_in(tmp_path / "new")
-    assert (begun.summary().leases, begun.quarantine_left_ms) == (1, 3_600_000)
+    assert (begun.summary().leases, begun.wait_left_ms("default")) == (1, 3_600_000)
 
 
 @pytest.mark.long

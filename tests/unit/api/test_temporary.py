@@ -1,14 +1,17 @@
 """What a node tells the real client about objects: to tenants, without a handler, and after a restore (I17)."""
 
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 import garbagetruck
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.client.calls import keeps
 from garbagetruck.client.errors import FeatureNotEnabled
+from garbagetruck.cluster.api import tickets
 from garbagetruck.cluster.api.errors import invalid_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import locate
@@ -16,6 +19,7 @@ from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import CleanupSpec, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.v1.temporary_pb2 import Place
 from tests.support.integrity import state_of
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, grant, token
@@ -168,7 +172,7 @@ def backup_of(api):
 
 
 async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
-    async with api.admin.temp_file("s3://media/ours/", ttl=0.5) as erased:
+    async with api.tenant.temp_file("s3://media/ours/", ttl=0.5) as erased:
         await erased.keep()
     await api.admin.acquire(str(erased), ttl=600, cleanup=garbagetruck.Cleanup("media", key=erased.key), unkeep=True)
     async with api.admin.temp_file("s3://media/theirs/", ttl=0.5) as upload:
@@ -203,6 +207,108 @@ async def test_i14_later_client_repeats_a_keep_behind_newer_ones(api):
             await thing.keep()
         if key == first:
             restore(api, backup)
-    api.tenant.leasing.keeps = api.admin.leasing.keeps
+    api.tenant.keeps.latest = api.admin.keeps.latest.copy()
+    api.admin.keeps.latest.clear()
     async with api.tenant.temp_file("s3://media/ours/"):
         await eventually(lambda: api.gateway.machine.is_kept(f"s3:/media/media/{first}"))
+
+
+async def settled(truck):
+    """Wait until the client has met the restored cluster, and has repeated its keeps."""
+    await truck.members()
+    await eventually(lambda: all(each.incarnation == 2 for each in truck.keeps.latest.values()))
+
+
+def holds(api, name):
+    return [each.id for each in api.gateway.machine.resource("default", str(name)).holds]
+
+
+@pytest.mark.parametrize("lost", ["lease", "resource", "reader's lease", "lease without a session"])
+async def test_i14_keep_of_any_lease_is_repeated_by_target(api, lost, monkeypatch):
+    """The session is closed, and the program makes no further call."""
+    monkeypatch.setattr(keeps, "ASK_EVERY_S", 0.05)
+    name, cleanup = "s3://media/ours/upload", garbagetruck.Cleanup("media", key="ours/upload")
+    if lost != "resource":
+        await api.admin.acquire(name, ttl=600, cleanup=cleanup)
+    backup = backup_of(api)
+    if lost == "lease without a session":
+        await api.tenant.release(await api.tenant.acquire(name, ttl=600, existing=True), keep_resource=True)
+    else:
+        asked = {"existing": True} if lost == "reader's lease" else {"cleanup": cleanup}
+        async with api.tenant.session() as session, session.lease(name, keep_resource=True, **asked):
+            pass
+    restore(api, backup)
+    await eventually(lambda: api.gateway.machine.is_kept("s3:/media/media/ours/upload"))
+
+
+async def test_i14_keep_that_its_program_took_back_is_not_repeated(api):
+    backup = backup_of(api)
+    async with api.admin.temp_file("s3://media/ours/") as thing:
+        await thing.keep()
+    await api.admin.acquire(str(thing), ttl=600, cleanup=garbagetruck.Cleanup("media", key=thing.key), unkeep=True)
+    restore(api, backup)
+    await settled(api.admin)
+    assert not is_kept(api, thing)
+
+
+async def test_new_temporary_thing_skips_the_wait_and_one_registered_anew_does_not(api):
+    backup = backup_of(api)
+    async with api.admin.temp_file("s3://media/ours/", ttl=0.5) as early:
+        restore(api, backup)
+        await eventually(lambda: early.lease.fencing_token >> 40 == 2)
+        async with api.admin.temp_file("s3://media/ours/") as late:
+            assert [api.gateway.machine.resource("default", str(each)).drawn_in for each in (early, late)] == [0, 2]
+
+
+@pytest.mark.parametrize("is_tracked", [True, False])
+async def test_i17_lost_ticket_is_gone_only_if_its_thing_is_gone_or_kept(api, is_tracked):
+    backup = backup_of(api)
+    async with api.admin.temp_file("s3://media/theirs/") as upload:
+        backup = backup_of(api) if is_tracked else backup
+        ticket = await upload.hand_over("7d")
+    restore(api, backup)
+    assert (await outcome(api.tenant.take_over(ticket))).startswith("GONE")
+    api.bucket.objects.add(upload.key)
+    with pytest.raises(garbagetruck.PreconditionFailed, match="hand it over again") as raised:
+        await api.tenant.take_over(ticket).__aenter__()
+    assert (raised.value.reason, raised.value.metadata["location"]) == ("TICKET_LOST", str(upload))
+    await api.admin.cleanups.resume(all_namespaces=True)
+    async with api.admin.use(str(upload)) as again:
+        assert await outcome(api.tenant.use(await again.hand_over("7d"))) == ("leased" if is_tracked else "entered")
+        await again.keep()
+    assert (await outcome(api.tenant.take_over(ticket))).startswith("GONE")
+
+
+async def test_unknown_ticket_is_gone_without_a_restore_that_could_have_lost_it(api):
+    def forged(key):
+        call = SimpleNamespace(node=SimpleNamespace(machine=api.gateway.machine), namespace="default")
+        return tickets.write(call, bytes(16), Place(root="s3://media", path=key, handler="media"))
+
+    api.bucket.objects |= {"secret/there", f"ours/{DRAWN}"}
+    assert (await outcome(api.admin.use(forged(f"ours/{DRAWN}")))).startswith("GONE")
+    restore(api, backup_of(api))
+    async with api.admin.temp_file("s3://media/ours/") as new:
+        api.bucket.objects.add(new.key)
+        assert (await outcome(api.admin.use(forged(new.key)))).startswith("GONE")
+    answers = [await outcome(api.tenant.use(forged(f"secret/{each}"))) for each in ("there", "other")]
+    assert answers[0].replace("there", "other") == answers[1], "a tenant learns nothing of another's objects"
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 31 * 86_400_000)
+    assert (await outcome(api.admin.use(forged(f"ours/{DRAWN}")))).startswith("GONE")
+
+
+@pytest.mark.parametrize("is_tracked", [True, False])
+@pytest.mark.parametrize("has_kept", [True, False])
+async def test_i12_consumer_whose_ticket_is_lost_gets_a_hold(api, is_tracked, has_kept):
+    backup = backup_of(api)
+    async with AsyncExitStack() as blocks:
+        upload = await blocks.enter_async_context(api.admin.temp_file("s3://media/theirs/", ttl=600))
+        backup = backup_of(api) if is_tracked else backup
+        ticket = await upload.hand_over("7d")
+        with nullcontext() if has_kept else pytest.raises(garbagetruck.LeaseLost):
+            async with api.tenant.take_over(ticket, ttl=0.5) as got:
+                if has_kept:
+                    await got.keep()
+                restore(api, backup)
+                await (settled(api.tenant) if has_kept else eventually(got.lease.lost.is_set))
+    assert holds(api, upload) == ["keep-refused" if has_kept else "holder-refused"]
+    assert not is_kept(api, upload), "an unknown ticket grants nothing"

@@ -51,7 +51,8 @@ Key = tuple[str, str]
 class Quarantine:
     """What a restore promises (I9)."""
 
-    wait_ms: int
+    waits_ms: dict[str, int]
+    """By namespace."""
     resumed_ms: int | None = None
 
 
@@ -60,6 +61,8 @@ class Promises:
     model: LeaseModel = field(default_factory=LeaseModel)
     revoked: set[str] = field(default_factory=set)
     """Leases that somebody else ended. Their holders do not know, so they still protect their generation."""
+    tickets: set[str] = field(default_factory=set)
+    """Nobody relies on one that was revoked."""
     holds: dict[tuple[Key, str], float] = field(default_factory=dict)
     """Until when."""
     paused: set[str] = field(default_factory=set)
@@ -86,8 +89,8 @@ class Promises:
     def restored(self, clock_ms: int) -> None:
         """From now on: nothing is claimed before it was resumed, and what was promised has run once more after that."""
         self.finishing.clear()
-        left_ms = [each.until_ns // NS_PER_MS - clock_ms for each in self._relied_on(clock_ms)]
-        self.quarantine = Quarantine(max([0, *left_ms]))
+        rising = sorted(self._relied_on(clock_ms), key=lambda each: each.until_ns)
+        self.quarantine = Quarantine({each.key.split("/")[0]: each.until_ns // NS_PER_MS - clock_ms for each in rising})
         self.unreported.clear()
 
     def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:  # noqa: C901 - a case for each
@@ -131,6 +134,7 @@ class Promises:
             assert self.model.by_lease[lease.id].request_id == asked.request_id != "", "I6: another request's lease"
             return
         self._rises(lease.fencing_token)
+        self.tickets.update([lease.id] if lease.kind == "ticket" else ())
         self._no_attempt_in_flight(clock_ms, key)
         self.generations[lease.id] = granted.generation
         if asked.cleanup is not None and granted.generation:
@@ -210,7 +214,7 @@ class Promises:
         assert clock_ms > max(held, default=-1), "I1: claimed though it is held"
         assert self.paused.isdisjoint(("", asked.namespace)), "I1: claimed during a pause"
         assert key not in self.unreported or clock_ms > self.claimed_until_ms[key], "I5: two claims at once"
-        self._out_of_quarantine(clock_ms)
+        self._out_of_quarantine(clock_ms, asked.namespace)
         self.unreported.add(key)
         self.touching[claim.token] = asked.generation
         self.claimed_until_ms[key] = claim.deadline_ms
@@ -241,7 +245,8 @@ class Promises:
 
     def _end(self, clock_ms: int, asked: Operation, leases: Iterable[Promise]) -> None:
         for each in leases:
-            if getattr(asked, "on_behalf", False) and not getattr(asked, "keep_resource", False):
+            is_revoked = getattr(asked, "on_behalf", False) and each.lease_id not in self.tickets
+            if is_revoked and not getattr(asked, "keep_resource", False):
                 self.revoked.add(each.lease_id)
             else:
                 each.release(clock_ms * NS_PER_MS)
@@ -276,12 +281,13 @@ class Promises:
             self.finishing.remove(key)
             self.settled.add(key)  # perhaps by the sweep of this very batch
 
-    def _out_of_quarantine(self, clock_ms: int) -> None:
+    def _out_of_quarantine(self, clock_ms: int, namespace: str) -> None:
         if self.quarantine is None:
             return
         assert self.quarantine.resumed_ms is not None, "I9: claimed before an operator resumed"
         passed_ms = clock_ms - self.quarantine.resumed_ms
-        assert passed_ms > self.quarantine.wait_ms or not self.quarantine.wait_ms, "I9: claimed within the longest TTL"
+        wait_ms = self.quarantine.waits_ms.get(namespace, 0)
+        assert passed_ms > wait_ms or not wait_ms, "I9: claimed within the longest TTL"
         self.claims_after_a_restore += 1
 
     def check_owed(self, before: dict[Key, int], after: dict[Key, int]) -> None:

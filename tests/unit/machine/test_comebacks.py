@@ -120,7 +120,7 @@ def test_i9_only_an_earlier_life_is_forgotten(log, meanwhile):
         log.lease()
     elif meanwhile == "quarantine over":
         log.one(log.resuming())
-        log.outlast(log.machine.quarantine_left_ms)
+        log.outlast(log.machine.wait_left_ms("default"))
     asked = replace(log.acquiring(cleanup=file("r")), lost_generation=generation + (meanwhile != "same generation"))
     log.one(replace(asked, namespace="team") if meanwhile == "other namespace" else asked)
     assert log.resource().generation == generation

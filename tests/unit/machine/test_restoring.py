@@ -94,7 +94,7 @@ def test_new_incarnation_must_be_higher(log: MachineDriver, incarnation: int) ->
 
 
 def test_restore_sets_members_and_pause_reason(log: MachineDriver) -> None:
-    log.lease("a", ttl_ms=LONGEST_TTL_MS)
+    log.session("ann", LONGEST_TTL_MS)
     restore(log)
     assert log.machine.members() == (FOUNDER,)
     assert log.machine.cluster_id == "cluster-1"
@@ -154,7 +154,7 @@ def test_i9_quarantine_lasts_longest_ttl_from_resume(log: MachineDriver, resumed
     log.advance(LONGEST_TTL_MS)
     assert log.machine.ready(1) == []
     waits = refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
-    assert waits.retry_after_ms == log.machine.quarantine_left_ms == 1
+    assert waits.retry_after_ms == log.machine.wait_left_ms("default") == 1
     log.advance(1)
     assert [each.name for each in log.machine.ready(10)] == ["r"]
     accepted(log.one(log.claiming("r")), CleanupClaimed)
@@ -168,7 +168,7 @@ def test_i9_second_pause_does_not_change_quarantine(log: MachineDriver) -> None:
     log.one(log.pausing())
     log.advance(2_000)
     resume(log)
-    assert log.machine.quarantine_left_ms == 10_001 - 6_000
+    assert log.machine.wait_left_ms("default") == 10_001 - 6_000
     log.advance(4_000)
     refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
     log.advance(1)
@@ -202,7 +202,7 @@ def test_i9_ended_lease_counts_toward_longest_ttl(log: MachineDriver) -> None:
     log.outlast(LONGEST_TTL_MS)
     log.release(log.lease("r", cleanup=file("r")).id)
     restore(log)
-    assert log.machine.quarantine_left_ms == LONGEST_TTL_MS
+    assert log.machine.wait_left_ms("default") == LONGEST_TTL_MS
 
 
 def test_i9_open_claim_blocks_retry_until_deadline(log: MachineDriver) -> None:
@@ -241,11 +241,11 @@ def test_i9_second_restore_keeps_quarantine_length(log: MachineDriver) -> None:
     log.outlast(2 * LONGEST_TTL_MS)
     log.outlast(LONGEST_TTL_MS)
     restore(log, 3)
-    assert log.machine.quarantine_left_ms == LONGEST_TTL_MS
+    assert log.machine.wait_left_ms("default") == LONGEST_TTL_MS
     resume(log)
     log.outlast(LONGEST_TTL_MS)
     restore(log, 4)
-    assert log.machine.quarantine_left_ms == 0, "that one was over"
+    assert log.machine.wait_left_ms("default") == 0, "that one was over"
 
 
 def test_quarantine_is_absent_until_restore(log: MachineDriver) -> None:

@@ -95,8 +95,8 @@ def test_restore_tells_which_keeps_its_backup_lacked(log):
     token, early, running = keeping(log, "a").token, log.lease("early"), log.lease("running")
     log.release(early.id, keep=True)
     log.advance(1)
-    assert not log.machine.backup_lacked(running.fencing_token + 1, "")
+    assert not log.machine.backup_lacked(running.fencing_token + 1, "", ("", ""))
     begin_incarnation(state_of(log.machine), Succession(2, (MEMBER,), "a test"))
     asked = [(token, ""), (early.fencing_token, early.id), (running.fencing_token, running.id)]
     asked += [(running.fencing_token + 1, "unknown"), (keeping(log, "b").token, "")]
-    assert [log.machine.backup_lacked(*each) for each in asked] == [False, False, True, True, False]
+    assert [log.machine.backup_lacked(*each, ("", "")) for each in asked] == [False, False, True, True, False]
