@@ -114,9 +114,13 @@ def overdue(
         missing |= {handler: Wait.UNKNOWN_HANDLER for handler, _ in leader.unknown_handlers}
     found = machine.due_since_ms(missing).items()
     rows = [Overdue(name, reason, max(0, clock_ms - since_ms)) for (name, reason), since_ms in found if sees(name)]
-    rows.sort(key=lambda each: (each.severity is Severity.INFO, -each.age_ms, each))
+    rows.sort(key=_worst_first)
     rest = {each.reason: each._replace(namespace="") for each in reversed(rows[OVERDUE_ROWS_MAX:])}
-    return [*rows[:OVERDUE_ROWS_MAX], *rest.values()]
+    return [*rows[:OVERDUE_ROWS_MAX], *sorted(rest.values(), key=_worst_first)]
+
+
+def _worst_first(row: Overdue) -> tuple[bool, int, Overdue]:
+    return row.severity is Severity.INFO, -row.age_ms, row
 
 
 def held_back(

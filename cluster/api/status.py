@@ -247,7 +247,7 @@ def add_notices(
         ]
         for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
-    for row in notices.overdue(machine, clock_ms, leader, sight.covers):
+    for row in notices.overdue(machine, clock_ms, leader, sight.enters):
         status.overdue.add(**row._asdict(), severity=row.severity)
 
 

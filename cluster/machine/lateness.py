@@ -49,9 +49,9 @@ def _candidates(state: State) -> Iterator[tuple[Resource, Wait, int]]:
             claimed = map(of_generation, islice(state.generations.after(key, 0), CLAIMS_SAMPLED_MAX))
             yield from ((each, Wait.CLAIM, state.first_due_ms(each)) for each in claimed)
     for lane in state.timers.lanes(state.clock_ms):
-        match None if lane[1] else state.timers.next_due(lane, state.clock_ms):
-            case TimerKind.CLEANUP_DUE, tuple(unswept):
-                yield state.resources[unswept], Wait.SWEEP, state.resources[unswept].due_ms
+        kind, name = (not lane[1] and state.timers.next_due(lane, state.clock_ms)) or (None, "")
+        if kind is TimerKind.CLEANUP_DUE and isinstance(name, tuple):
+            yield state.resources[name], Wait.SWEEP, state.resources[name].due_ms
 
 
 def _first_ready(state: State, host: str) -> Iterator[Resource]:

@@ -607,7 +607,7 @@ class CleanupStatus(_message.Message):
 
     @_builtins.property
     def overdue(self) -> _containers.RepeatedCompositeFieldContainer[Global___OverdueCleanup]:
-        """What is due and not deleted, whatever holds it back, in the namespaces that the caller's grant covers. Warnings come
+        """What is due and not deleted, whatever holds it back, in the namespaces of the caller's grant. Warnings come
         first, and then the oldest. Beyond 250 rows, there is one without a namespace for each reason.
         """
 

@@ -19,6 +19,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec, Removed
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
+from tests.support.machine_driver import MachineDriver
 from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, DENIED, Caller, check_every_method, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand
@@ -178,6 +179,16 @@ async def test_status_hides_others_bytes_and_all_stores(api, monkeypatch):
         status = (await caller("GetStatus")).status
         assert "secret" not in str(status)
         assert [each.deleted_bytes for each in status.cleanup.removed] == removed
+
+
+async def test_status_shows_only_own_overdue_things(api):
+    api.gateway.apply(MachineDriver(at_ms=1_000).setting("secret"))
+    for namespace in "default", "secret":
+        cleanup = CleanupSpec("file", (), f"file:/{namespace}")
+        api.gateway.apply(AcquireLease(1_000, namespace, "", namespace, "r", "h", 1_000, cleanup=cleanup))
+    assert cleaned_in_the_end(api) == ["r", "r"]
+    for caller, namespaces in (api.root, ["default", "secret"]), (api.resizer, ["default"]):
+        assert sorted(each.namespace for each in (await caller("GetStatus")).status.cleanup.overdue) == namespaces
 
 
 async def test_status_hides_advice_of_hidden_warnings(api, monkeypatch):

@@ -6,10 +6,14 @@ import pytest
 from msgspec import structs
 
 from garbagetruck.base.space import Space
-from garbagetruck.base.units import MIB
+from garbagetruck.base.units import DAY_MS, MIB, MINUTE_MS
+from garbagetruck.base.waits import Wait
+from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api import cluster
-from garbagetruck.cluster.machine.model import MemberRole, Removed
+from garbagetruck.cluster.machine.model import CleanupSpec, MemberRole, Removed
+from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.status import NodeRole
+from garbagetruck.v1 import cluster_pb2
 from tests.unit.cli.running import fields, output_of
 
 ROOT = Space("file", "uploads", 50 * MIB, 100 * MIB, trash_bytes=0)
@@ -161,3 +165,84 @@ async def test_a_slow_clock_warns_and_stays_healthy(api):
     assert "Warning" not in await output_of(api, "status")
     report(api, "n1", clock_speed=0.76)
     assert "Warning: cluster time runs at 76% of real time" in await output_of(api, "status")
+
+
+# -- Overdue things and severities -------------------------------------------------------------------------------------
+
+
+def due_for(api, age_ms):
+    api.gateway.apply(
+        AcquireLease(1_000, "default", "", "l", "r", "h", 1_000, cleanup=CleanupSpec("file", (), "file:/r"))
+    )
+    api.gateway.apply(at_ms=2_001)
+    api.gateway.apply(at_ms=api.gateway.machine.resource("default", "r").due_ms + age_ms)
+
+
+@pytest.mark.parametrize(
+    ("leader", "reason"),
+    [
+        ({}, "due"),
+        ({"absent_workers": (("file", 1),)}, "no_worker"),
+        ({"unknown_handlers": (("file", 1),)}, "unknown_handler"),
+        ({"disabled_handlers": (("file", "its store is another"),)}, "handler_disabled"),
+    ],
+)
+async def test_the_leader_explains_an_overdue_thing(api, leader, reason):
+    due_for(api, DAY_MS)
+    report(api, "n1", **leader)
+    told = await output_of(api, "status", int("handler" in reason))
+    assert f"overdue: in namespace default, the oldest thing has been due for 1d ({reason})" in told
+
+
+@pytest.mark.parametrize(
+    ("command", "age_ms", "reason", "severity"),
+    [
+        ("status", 5 * MINUTE_MS, "due", "info"),
+        ("status", 6 * MINUTE_MS, "due", "warning"),
+        ("cleanup pause -A", 6 * MINUTE_MS, "paused", "info"),
+        ("cleanup pause -A", DAY_MS, "paused", "warning"),
+        ("resource hold r --reason lawsuit", 400 * DAY_MS, "hold", "info"),
+    ],
+)
+async def test_an_overdue_thing_is_ranked_by_age_and_reason(api, command, age_ms, reason, severity):
+    due_for(api, age_ms)
+    await output_of(api, command)
+    row = {"namespace": "default", "reason": reason, "age_ms": age_ms, "severity": severity}
+    assert (await fields(api, "status"))["cleanup"]["overdue"] == [row]
+
+
+async def test_late_cleanups_change_the_headline_but_no_exit_code(api):
+    due_for(api, DAY_MS)
+    assert "cleanups are late, all nodes are up" in await output_of(api, "status --strict")
+
+
+async def test_many_overdue_namespaces_are_folded(api, monkeypatch):
+    api.gateway.apply(at_ms=DAY_MS)
+    found = {(f"t{number}", Wait.HOLD): 0 for number in range(300)}
+    found |= {(f"t{number}", Wait.PAUSED): number for number in range(300)}
+    monkeypatch.setattr(type(api.gateway.machine), "due_since_ms", lambda *_: found)
+    rows = [tuple(each.values()) for each in (await fields(api, "status"))["cleanup"]["overdue"]]
+    assert rows[0] == ("t0", "paused", DAY_MS, "warning")
+    assert rows[250:] == [("", "paused", DAY_MS - 250, "warning"), ("", "hold", DAY_MS, "info")]
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_critical"),
+    [
+        ({"storage_low": True}, True),
+        ({"cleanups_held": True}, True),
+        ({"spaces": (replace(ROOT, free_bytes=0),)}, True),
+        ({"spaces": (replace(ROOT, free_bytes=0, floor_bytes=MIB),)}, True),
+        ({"spaces": (replace(ROOT, free_inodes=0, total_inodes=100),)}, True),
+        ({"spaces": (replace(ROOT, floor_bytes=60 * MIB),)}, False),
+        ({"access": AccessFacts("enforce", expiries=(("a certificate", 1),))}, True),
+        ({"access": AccessFacts("enforce", grants_digest="a", grants_problem="it is empty")}, False),
+        ({"archive_waits": "PostgreSQL does not answer"}, False),
+    ],
+)
+async def test_a_warning_is_critical_only_if_it_cannot_wait(api, changes, is_critical):
+    report(api, "n2", **changes)
+    status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
+    assert len(status.warnings) == 1
+    assert len(status.critical_warnings) == is_critical
+    assert ("Warning: [critical] " in await output_of(api, "status", int(not status.healthy))) == is_critical

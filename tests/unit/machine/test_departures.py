@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.model import EventType
 from garbagetruck.cluster.machine.operations import NoteStreamClosed, ResumeCleanups
 from tests.support import integrity
@@ -140,6 +141,15 @@ def test_killed_pods_with_long_ttls_replace_nobody():
     pods.kill(0, 1, 2)
     pods.run(2 * MINUTE_MS)
     assert pods.is_braked()
+
+
+@pytest.mark.parametrize(("how", "later"), [("kill", "warning"), ("cut", "critical")])
+def test_a_brake_is_critical_only_after_minutes_of_silence(how, later):
+    pods = Pods(4)
+    getattr(pods, how)(0, 1, 2)
+    for span_ms, severity in (MINUTE_MS, "warning"), (5 * MINUTE_MS, later):
+        pods.run(span_ms)
+        assert [each.severity for each in notices.held_back(pods.log.machine, pods.log.at_ms, {}, {})] == [severity]
 
 
 def test_missing_holders_are_counted_by_their_fate():

@@ -1,0 +1,276 @@
+"""Days in the life of a cluster, scraped from its own metrics and replayed through the alert rules with promtool.
+
+The machine and the metrics are real, and time is skipped. The test plays Raft, the executor and the disk.
+"""
+
+import json
+import re
+import subprocess
+from collections import defaultdict
+from itertools import count, groupby
+
+import pytest
+from msgspec.structs import replace
+
+from garbagetruck.base.space import Space
+from garbagetruck.base.units import MINUTE_MS
+from garbagetruck.cluster.machine import snapshot
+from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, ReportResult
+from garbagetruck.cluster.machine.operations import NoteStreamClosed
+from garbagetruck.cluster.observe.metrics import NodeMetrics
+from garbagetruck.cluster.status import NodeRole
+from tests.programs import program
+from tests.support.integrity import state_of
+from tests.support.machine_driver import MachineDriver, file, founder
+from tests.unit.observe.metrics_page import RULES
+from tests.unit.observe.node import a_node
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
+
+USED = frozenset(re.findall(r"garbagetruck_\w+", RULES.read_text(encoding="utf-8")))
+TTL_MS, BEATS_A_MINUTE = 60_000, 3
+HOUR, DAY = 60, 24 * 60
+"""In minutes, of which each has one scrape."""
+SIZES = {"web": 10, "jobs": 6, "legacy": 4}
+"""The pods of each service, which has its own namespace. Those of `legacy` have no streams."""
+ROOT_BYTES, ROOT_INODES = 1 << 40, 1_000
+
+
+class Site:
+    """Pods with one thing each, a root that holds those things, and the nodes that Prometheus scrapes."""
+
+    def __init__(self, nodes=3):
+        self.log = log = MachineDriver().begin(members=tuple(founder(each + 1) for each in range(nodes)))
+        log.budget_keeps(64)
+        self.pods = {name: [] for name in SIZES}
+        self.names, self.minute, self.thing_bytes = count(), 0, 1 << 30
+        self.samples = defaultdict(dict)
+        self.nodes = {f"n{each + 1}": None for each in range(nodes)}
+        self.leader, self.cleans, self.result = "n1", True, ReportResult.DONE
+        for node in self.nodes:
+            self.start_node(node)
+        for name, size in SIZES.items():
+            log.settings(name, cleanup=CleanupSettings(attempts_max=1_000), brake=BrakeSettings())
+            self.scale_out(name, size)
+        self.run(15)
+
+    # -- pods -----------------------------------------------------------------------------------------------------
+
+    def scale_out(self, service, size):
+        log = self.log
+        log.namespace = service
+        while len(self.pods[service]) < size:
+            name = f"{service}-{next(self.names)}"
+            session = log.session(name, TTL_MS).id
+            log.lease(name, name, session=session, cleanup=file(name))
+            if service != "legacy":
+                log.one(replace(log.heartbeat(session), stream_id="stream"))
+            self.pods[service].append(session)
+
+    def scale_in(self, service, size, how):
+        """The oldest pods get a "sigterm" or a "sigkill", or they are "cut" off and no close reaches a node."""
+        log = self.log
+        log.namespace = service
+        while len(self.pods[service]) > size:
+            session = self.pods[service].pop(0)
+            if how == "sigterm":
+                log.one(log.closing(session))
+            elif how == "sigkill" and service != "legacy":
+                log.one(NoteStreamClosed(log.at_ms, service, session, "stream", log.machine.session_heard_ms(session)))
+
+    def deploy(self, service, how, at_once):
+        size = len(self.pods[service])
+        for _ in range(0, size, at_once):
+            self.scale_out(service, size + at_once)
+            self.run(1)
+            self.scale_in(service, size, how)
+
+    # -- nodes ----------------------------------------------------------------------------------------------------
+
+    def start_node(self, node):
+        self.nodes[node] = NodeMetrics(lambda: self.status(node), self.log.machine)
+
+    def restart_nodes(self):
+        """Each is down for two scrapes, and starts from a snapshot."""
+        for node in self.nodes:
+            self.nodes[node] = None
+            self.leader = next((each for each, metrics in self.nodes.items() if metrics), "")
+            self.run(2)
+            self.log.machine.restore(snapshot.read(list(snapshot.write(state_of(self.log.machine), 1, 1)))[1])
+            self.start_node(node)
+            self.run(1)
+            self.leader = self.leader or node
+            self.log.enter_epoch(self.leader)
+            self.run(1)
+
+    def status(self, node):
+        things = self.log.machine.holdings().resources
+        free = {"free_bytes": max(0, ROOT_BYTES - things * self.thing_bytes), "free_inodes": ROOT_INODES - things}
+        return a_node(
+            node_id=node,
+            role=NodeRole.LEADER if node == self.leader else NodeRole.FOLLOWER,
+            leader_id=self.leader,
+            not_ready=() if self.leader else ("no leader is known",),
+            clock_ms=self.log.at_ms,
+            spaces=(Space("file", "uploads", total_bytes=ROOT_BYTES, total_inodes=ROOT_INODES, **free),),
+        )
+
+    # -- time -----------------------------------------------------------------------------------------------------
+
+    def run(self, minutes):
+        log = self.log
+        for _ in range(minutes):
+            for _ in range(BEATS_A_MINUTE if self.leader else 0):
+                log.at_ms += MINUTE_MS // BEATS_A_MINUTE
+                log.many(*(replace(log.heartbeat(*some), namespace=name) for name, some in self.pods.items() if some))
+                for each in log.machine.ready(100) if self.cleans else ():
+                    log.namespace = each.namespace
+                    log.one(log.reporting(log.claim(each.name).token, self.result, each.name))
+            log.payloads.clear()
+            self.scrape()
+
+    def run_until(self, hour):
+        self.run((hour * HOUR - self.minute) % DAY)
+
+    def scrape(self):
+        for node, metrics in self.nodes.items():
+            target = ("job", "garbagetruck"), ("instance", node)
+            self.samples["up", target][self.minute] = int(metrics is not None)
+            for family in metrics.collect() if metrics else ():
+                for each in family.samples:
+                    if each.name in USED:
+                        self.samples[each.name, (*target, *each.labels.items())][self.minute] = each.value
+        self.minute += 1
+
+    def series(self):
+        for (name, labels), values in self.samples.items():
+            runs = ((value, len(list(same))) for value, same in groupby(map(values.get, range(self.minute))))
+            written = (
+                f"stale{f' _x{n - 1}' * (n > 1)}" if value is None else f"{value:f}+0x{n - 1}" for value, n in runs
+            )
+            selector = ",".join(f'{key}="{value}"' for key, value in labels)
+            yield {"series": f"{name}{{{selector}}}", "values": " ".join(written)}
+
+    def assert_raised(self, folder, *, critical=(), warning=()):
+        """Exactly these alerts have fired at some time."""
+        fired = f'group by (alertname, severity) (max_over_time(ALERTS{{alertstate="firing"}}[{self.minute}m]))'
+        expected = [
+            {"labels": f'{{alertname="GarbageTruck{name}",severity="{severity}"}}', "value": 1}
+            for severity, names in {"critical": critical, "warning": warning}.items()
+            for name in names
+        ]
+        check = {"expr": fired, "eval_time": f"{self.minute - 1}m", "exp_samples": expected}
+        case = {"interval": "1m", "input_series": list(self.series()), "promql_expr_test": [check]}
+        (folder / "replay.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case]}))
+        command = [program("promtool"), "test", "rules", folder / "replay.yml"]
+        ran = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def ordinary_day(site, how, size_at_night):
+    site.run_until(7)
+    for name, size in SIZES.items():
+        site.scale_out(name, size)
+    for hour, (name, at_once) in enumerate([("web", 1), ("web", 5), ("jobs", 6), ("legacy", 1), ("legacy", 4)], 9):
+        site.run_until(hour)
+        site.deploy(name, how, at_once)
+    site.run_until(14)
+    site.scale_in("web", 0, "sigkill")
+    site.run(8)  # an image is pulled
+    site.scale_out("web", SIZES["web"])
+    site.run_until(16)
+    site.restart_nodes()
+    site.run_until(19)
+    site.scale_in("web", size_at_night, how)
+    site.scale_in("legacy", 1, how)
+    site.restart_nodes()
+    site.run_until(22)
+    site.scale_in("jobs", 0, how)
+    site.run_until(24)
+
+
+@pytest.mark.parametrize(("nodes", "days"), [(3, 7), (1, 2)])
+def test_deployments_and_scale_ins_raise_no_critical_alert(tmp_path, nodes, days):
+    site = Site(nodes)
+    for day in range(days):
+        ordinary_day(site, ("sigkill", "sigterm")[day % 2], size_at_night=day % 3)
+    assert site.log.machine.summary().deleted > 40 * days
+    site.assert_raised(tmp_path, warning=["BrakeEngaged", "OrphansNotReclaimed"])  # killed pods had no replacement
+
+
+def test_graceful_changes_raise_no_alert_at_all(tmp_path):
+    site = Site()
+    for name in SIZES:
+        site.deploy(name, "sigterm", 2)
+        site.restart_nodes()
+        site.scale_in(name, 0, "sigterm")
+    site.run(2 * HOUR)
+    site.assert_raised(tmp_path)
+
+
+def test_killing_every_pod_is_not_critical(tmp_path):
+    site = Site()
+    for name in SIZES:
+        site.scale_in(name, 0, "sigterm" if name == "legacy" else "sigkill")
+    site.run(30)
+    site.assert_raised(tmp_path, warning=["BrakeEngaged"])
+
+
+@pytest.mark.parametrize(
+    ("services", "is_replaced"), [(SIZES, False), (["jobs"], False), (["web"], True), (["legacy"], False)]
+)
+def test_a_network_cut_is_critical(tmp_path, services, is_replaced):
+    site = Site()
+    for name, size in SIZES.items():
+        if name in services or "legacy" in services:  # without streams, it shows only if nobody else is left
+            site.scale_in(name, 0, "cut" if name in services else "sigterm")
+        if is_replaced:
+            site.scale_out(name, size)
+    site.run(10)
+    site.assert_raised(tmp_path, critical=["FleetNotHeard"], warning=["BrakeEngaged"])
+
+
+@pytest.mark.parametrize(("thing_bytes", "things"), [(2 << 30, 500), (0, 950)], ids=["blocks", "inodes"])
+def test_a_filling_root_is_critical(tmp_path, thing_bytes, things):
+    site = Site()
+    site.thing_bytes = thing_bytes
+    for number in range(things):
+        site.log.lease(f"upload-{number}", ttl_ms=DAY * MINUTE_MS, cleanup=file(f"upload-{number}"))
+        site.run(number % 50 == 0)
+    site.run(6)
+    site.assert_raised(tmp_path, critical=["StoreAlmostFull"])
+
+
+def pause(site):
+    site.log.one(site.log.pausing())
+
+
+def stall(site):
+    site.cleans = False
+
+
+def fail(site):
+    site.result = ReportResult.FAILED
+
+
+def accept(site):
+    site.result = ReportResult.ACCEPTED
+
+
+@pytest.mark.parametrize("cause", [pause, stall, fail, accept])
+def test_a_day_without_cleanups_raises_an_alert(tmp_path, cause):
+    site = Site(nodes=1)
+    cause(site)
+    site.scale_in("web", 9, "sigterm")
+    site.run(DAY - 1)
+    site.assert_raised(tmp_path, warning=["OrphansNotReclaimed"])
+
+
+def test_a_legal_hold_raises_no_alert(tmp_path):
+    site = Site(nodes=1)
+    site.log.namespace = "web"
+    site.log.one(site.log.holding("web-0"))
+    site.scale_in("web", 9, "sigterm")
+    site.run(2 * HOUR)
+    assert any(("reason", "hold") in labels for _, labels in site.samples)
+    site.assert_raised(tmp_path)
