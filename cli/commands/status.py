@@ -13,7 +13,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.quorum import quorum_of
-from garbagetruck.base.space import merged
+from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import MIB, MINUTE_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, command
@@ -162,6 +162,7 @@ def _room(found: ClusterStatus) -> Iterator[str]:
             f"{format_bytes(space.free_bytes)} of {format_bytes(space.total_bytes)} free",
             f"floor {format_bytes(space.floor_bytes)}" if space.floor_bytes else "",
             f"{counted(space.trash_entries, 'thing')} in the trash ({size})" if space.trash_entries else "",
+            _purged_early(space) if space.purged_early else "",
             counted(space.purges_failed, "failed purge") if space.purges_failed else "",
         )
         yield f"{title}: {', '.join(filter(None, parts))}"
@@ -169,6 +170,12 @@ def _room(found: ClusterStatus) -> Iterator[str]:
         tolerated = counted(quorum.failures_tolerated, "failure")
         verdict = "safe to stop one" if quorum.safe_to_stop else f"not safe to stop one: {quorum.unsafe_because}"
         yield f"voters: {quorum.voters_ready} of {quorum.voters} ready, {tolerated} tolerated; {verdict}"
+
+
+def _purged_early(space: Space) -> str:
+    latest = shapes.moment(space.purged_early_wall_ms)
+    when = f" (last at {local_time(latest)})" if latest else ""
+    return f"{counted(space.purged_early, 'thing')} purged early for lack of space{when}"
 
 
 def _memory(keeps: shapes.Fields) -> str:

@@ -109,6 +109,7 @@ def restore(
         code = _report(invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored")
         if found.missing:
             note("What was purged cannot come back. If a floor of free space purged it early, the log names its path.")
+            note("Nor can what was deleted while the trash had no room; `garbagetruck cleanup history` shows that.")
         raise typer.Exit(code or (Exit.DONE if done else Exit.NOT_FOUND))
 
 

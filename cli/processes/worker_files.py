@@ -14,7 +14,8 @@ from garbagetruck.cli.output.render import note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
-from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED, PURGED_EARLY
+from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
+from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
@@ -24,6 +25,7 @@ from garbagetruck.cluster.handlers.interface import (
     ObservationError,
     Verdict,
 )
+from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_DONE, TaskAnswer
 
 
 class FileCleaner:
@@ -76,6 +78,8 @@ def _answer(task: Task, result: CleanupResult) -> None:
         task.goes_on()
     elif result.trash_until_s is not None:
         task.trashed(result.trash_until_s)
+    elif result.verdict is Verdict.DONE and result.error:
+        task.answer = TaskAnswer(outcome=TASK_OUTCOME_DONE, reason=result.error)
     elif result.verdict is not Verdict.DONE:
         task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
 
@@ -100,6 +104,8 @@ def _note_purges(_logger: object, _level: str, event: EventDict) -> str:
         note(f"the trash cannot be purged: {event['problem']}")
     elif event["event"] == PURGED_EARLY:
         note(f"purged from the trash before its time, for free space: {event['path']}")
+    elif event["event"] == BYPASSED:
+        note(f"deleted for good, because the trash had no room: {event['path']}")
     return ""
 
 

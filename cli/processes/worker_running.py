@@ -92,7 +92,8 @@ class RunningWorker:
             raise
 
     async def _work(self, truck: Truck, command: CommandCleaner) -> None:
-        work = partial(truck.work, self.name, concurrency=self.concurrency, root=command.root, on_ready=self._on_ready)
+        on_ready = partial(self._on_ready, truck)
+        work = partial(truck.work, self.name, concurrency=self.concurrency, root=command.root, on_ready=on_ready)
         if self.root is None:
             await work(partial(self._clean, None, command.clean))
             return
@@ -105,9 +106,10 @@ class RunningWorker:
         async with file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
             await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
 
-    def _on_ready(self) -> None:
+    def _on_ready(self, truck: Truck) -> None:
         if self.root is not None:
             self.root.claim()
+            self.root.cluster_id = truck._caller.connection.works_for  # noqa: SLF001  # it is no public name
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
         note(f"ready: the cluster has accepted this worker for {self.name}{where}")
 

@@ -298,6 +298,8 @@ class Connection:
         self.answers = 0
         """How many calls were answered."""
         self.is_closing = False
+        self.works_for = ""
+        """The id of the cluster that has accepted a worker of this client. Empty until one has."""
         self.feature_level: int | None = None
         """The cluster's, by the latest answer. None before the first one."""
         self.closers: set[Callable[[], Awaitable[object]]] = set()

@@ -100,7 +100,7 @@ async def work(client: Connection, offer: Offer) -> None:
     leaving = asyncio.Event()
     with _closing_first(client, leaving), client.observer.working(offer):
         async with client.sibling() as connection:
-            await _Worker(connection, offer, leaving).run()
+            await _Worker(client, connection, offer, leaving).run()
 
 
 @contextmanager
@@ -225,7 +225,8 @@ class _Trouble:
 
 
 class _Worker:
-    def __init__(self, connection: Connection, offer: Offer, leaving: asyncio.Event) -> None:
+    def __init__(self, client: Connection, connection: Connection, offer: Offer, leaving: asyncio.Event) -> None:
+        self._client = client
         self._connection = connection
         self._offer = offer
         self._leaving = leaving
@@ -303,6 +304,7 @@ class _Worker:
                 continue
             trouble.end()
             backoff = CallBackoff(world.random)
+            self._client.works_for = response.header.cluster_id
             if not accepted and self._offer.on_ready is not None:
                 self._offer.on_ready()
             accepted = True

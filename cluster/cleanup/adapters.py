@@ -157,7 +157,7 @@ def registry_of(
         settings.handlers.values(),
         run_blocking=run_blocking,
         make_thread=make_thread,
-        markers=Markers(settings.node.data_dir, joined=joined),
+        markers=Markers(settings.node.data_dir, joined=joined, cluster_id=settings.cluster.id),
     )
 
 

@@ -42,7 +42,8 @@ def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
 def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
     """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
     if result.verdict is Verdict.DONE:
-        return ReportCleanup(*key, token, ReportResult.DONE, trash_until_ms=_milliseconds(result.trash_until_s))
+        until_ms = _milliseconds(result.trash_until_s)
+        return ReportCleanup(*key, token, ReportResult.DONE, _storable(result.error), trash_until_ms=until_ms)
     report = partial(ReportCleanup, *key, token)
     error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
     # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.

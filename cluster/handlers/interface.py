@@ -131,7 +131,9 @@ class Space:
     purged_bytes: int = 0
     """What this process has freed by purging. Like the two below, it counts from the handler's start."""
     purged_early: int = 0
-    """Entries that it purged before their time, for the floor."""
+    """Things that it deleted before their time, for the floor: from the trash, or in place of moving them there."""
+    purged_early_wall_ms: int = 0
+    """When it last did so, in milliseconds since 1970."""
     purges_failed: int = 0
     purge_problem: str = ""
     """The first failure of the latest purge; empty if there was none."""
@@ -191,9 +193,9 @@ class CleanupResult:
     """What this attempt alone has deleted, or moved into the trash. None: not known."""
 
     @classmethod
-    def done(cls, *, removed_bytes: int | None = None) -> "CleanupResult":
-        """This attempt removed the target."""
-        return cls(Verdict.DONE, removed_bytes=removed_bytes)
+    def done(cls, *, removed_bytes: int | None = None, because: str = "") -> "CleanupResult":
+        """This attempt removed the target. `because` says why it passed by the trash; the history shows that."""
+        return cls(Verdict.DONE, because[:ERROR_CHARACTERS_MAX], removed_bytes=removed_bytes)
 
     @classmethod
     def trashed(cls, until_s: float, *, removed_bytes: int | None = None) -> "CleanupResult":

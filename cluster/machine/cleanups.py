@@ -209,7 +209,8 @@ def _report_gone(state: State, operation: ReportCleanup, resource: Resource, mad
     if outcome is ALREADY_GONE:
         reported = _done(state, resource, made, outcome, earlier_ms, None if earlier_ms else 0)
     else:
-        reported = _done(state, resource, made, outcome, until_ms, operation.removed_bytes)
+        because = _cut(operation.error) if state.features.trash_bypasses else ""
+        reported = _done(state, resource, made, outcome, until_ms, operation.removed_bytes, because=because)
     if state.awaiting_revival and resource.cleanup is not None:
         _revive(state, resource.cleanup.handler)
     return reported
@@ -372,10 +373,17 @@ def void(state: State, resource: Resource) -> None:
 
 
 def _done(
-    state: State, resource: Resource, made: Claim, outcome: CleanupOutcome, trash_until_ms: int, last_bytes: int | None
+    state: State,
+    resource: Resource,
+    made: Claim,
+    outcome: CleanupOutcome,
+    trash_until_ms: int,
+    last_bytes: int | None,
+    *,
+    because: str = "",
 ) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
-    key, detail = resource.key, sentences.attempt(made)
+    key, detail = resource.key, sentences.reported(made, because) if because else sentences.attempt(made)
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
     if outcome is ALREADY_GONE:
         answer = state.answers.rows.get(key)
@@ -390,6 +398,8 @@ def _done(
     ending = endings.of_current(
         resource, state.clock_ms, End.of(outcome), endings.why_of(resource), trash_until_ms, size_bytes
     )
+    if because and not ending.reason:
+        ending = replace(ending, reason=because)
     if outcome is not ALREADY_GONE and state.features.sizes:
         _count_bytes(state, ending)
     rest = _complete(state, resource, outcome, ending, detail, token=made.token)

@@ -53,7 +53,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """When the handler purges it from its trash, in milliseconds since 1970. 0: it is in no trash."""
     cause: Cause = Cause.UNKNOWN
     reason: str = ""
-    """The operator's, or that of a handler that kept it."""
+    """The operator's, or that of a handler that kept it or passed by its trash."""
     removed_bytes: int | None = None
     """What was deleted, or moved into the trash. None: not known."""
 

@@ -219,6 +219,8 @@ class Features:
     """A target can be kept without a lease, and a restore records where its backup ended: see `target_keeps`."""
     namespace_waits = Since(10)
     """After a restore each namespace has its own wait, which spares new names: see `quarantine`."""
+    trash_bypasses = Since(10)
+    """The report of a deletion can say why the thing passed by its trash. The story and the history repeat that."""
     moved_things = Since(10)
     """A release can say that the thing's name is gone. A cleanup that then finds nothing raises no alarm."""
     first_due_times = Since(10)

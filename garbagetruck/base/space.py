@@ -29,6 +29,8 @@ class Space:
     free_inodes: int = 0
     total_inodes: int = 0
     """0: the file system has no such limit, or does not report one."""
+    purged_early_wall_ms: int = 0
+    """When `purged_early` last rose. 0: never."""
 
 
 def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:
@@ -42,7 +44,10 @@ def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:
         failed = sum(each.purges_failed for each in alike.values())
         title = f"store {shown.store} of handler {shown.handler} ({', '.join(sorted(alike))})"
         free_inodes = min(each.free_inodes for each in alike.values() if each.total_inodes == shown.total_inodes)
-        yield title, replace(shown, free_bytes=fullest.free_bytes, free_inodes=free_inodes, purges_failed=failed)
+        early = sum(each.purged_early for each in alike.values())
+        early_ms = max(each.purged_early_wall_ms for each in alike.values())
+        shown = replace(shown, purged_early=early, purged_early_wall_ms=early_ms, purges_failed=failed)
+        yield title, replace(shown, free_bytes=fullest.free_bytes, free_inodes=free_inodes)
 
 
 def _is_alike(one: Space, other: Space) -> bool:

@@ -208,7 +208,7 @@ def result_of(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
         case worker_pb2.TASK_OUTCOME_DONE if answer.trash_until_wall_ms:
             return CleanupResult.trashed(answer.trash_until_wall_ms / 1_000, removed_bytes=removed_bytes)
         case worker_pb2.TASK_OUTCOME_DONE:
-            return CleanupResult.done(removed_bytes=removed_bytes)
+            return CleanupResult.done(removed_bytes=removed_bytes, because=reason if answer.reason else "")
         case worker_pb2.TASK_OUTCOME_ALREADY_GONE:
             return CleanupResult.already_gone()
         case worker_pb2.TASK_OUTCOME_GOES_ON:

@@ -4,7 +4,6 @@ A restore replaces nothing, follows no link, and stays below the root. All of th
 """
 
 import contextlib
-import errno
 import os
 import stat
 from collections.abc import Iterator
@@ -29,6 +28,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     thing_path,
 )
 from garbagetruck.cluster.handlers.file.walk import (
+    NO_ROOM,
     ForbiddenError,
     closing,
     device_of,
@@ -57,6 +57,7 @@ class Entry:
     trashed_ms: int
     size: int | None
     """In bytes; None for a folder."""
+    is_spoiled: bool = False
 
     @property
     def key(self) -> str:
@@ -70,7 +71,7 @@ class Entry:
     @property
     def is_purging(self) -> bool:
         """Whether it is a folder of which a part may be deleted."""
-        return self.name.endswith(PURGING)
+        return self.is_spoiled or self.name.endswith(PURGING)
 
     def age_order(self) -> tuple[int, int]:
         """Sorts the oldest first."""
@@ -113,7 +114,7 @@ class RootTrash:
             return
         with _explained(f"the trash of {self.root.real} cannot be read: "):
             for name in self._trash.shards():
-                with self._trash.shard(name) as shard:
+                with contextlib.suppress(FileNotFoundError), self._trash.shard(name) as shard:
                     yield from entries_of(shard)
 
     def check_restorable(self, entry: Entry) -> None:
@@ -130,6 +131,8 @@ class RootTrash:
         with _explained(), self._trash.shard(entry.key) as shard, shard.locked():
             if shard.look(entry.name) is None:
                 raise TrashError("it has just been purged or restored")
+            if shard.is_spoiled(entry.key):
+                raise TrashError("it is partly purged")
             with self._folder(parents, known, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
                 assert parent is not None, "missing folders were created"
                 if look(parent, name) is not None:
@@ -142,7 +145,7 @@ class RootTrash:
     def purge(self, entry: Entry) -> None:
         """Delete a thing for good."""
         assert self._trash is not None, "an entry comes from a trash"
-        with _explained(), self._trash.shard(entry.key) as shard:
+        with _explained(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
             was_purged = shard.purge(entry.name) or shard.purge(f"{entry.key}.{PURGING}")
             if not was_purged and shard.look(f"{entry.key}.{RESTORED}") is not None:
                 raise TrashError("it has just been restored")
@@ -218,7 +221,10 @@ def entries_of(shard: Shard) -> Iterator[Entry]:
         if note is not None and found["part"] != PURGING and name != thing_name(found["key"], note):
             note = None
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
-        yield Entry(name, note, trashed_ms, None if stat.S_ISDIR(status.st_mode) else status.st_size)
+        if stat.S_ISDIR(status.st_mode):
+            yield Entry(name, note, trashed_ms, None, shard.is_spoiled(found["key"]))
+        else:
+            yield Entry(name, note, trashed_ms, status.st_size)
 
 
 def _create_folder(above: int, name: bytes, unfinished: bytes, mode: int, user: int, group: int) -> None:
@@ -244,7 +250,7 @@ def _explained(subject: str = "") -> Iterator[None]:
     except FileExistsError as error:
         raise TrashError("something else is at its path; move that away, and repeat this") from error
     except OSError as error:
-        remedy = "; free some space, and repeat this" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+        remedy = "; free some space, and repeat this" if error.errno in NO_ROOM else ""
         raise TrashError(f"{subject}{error.strerror or error}{remedy}") from error
     except (ForbiddenError, FenceBusyError) as error:
         raise TrashError(f"{subject}{error}") from error

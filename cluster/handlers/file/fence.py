@@ -16,11 +16,14 @@ entries.
 
 The table is not synced to disk. It protects against paused processes, and none of those survives a power loss.
 
+The file gets all its blocks when a node or worker starts, so that a full disk can be cleaned.
+
 Each cluster has its own table: tokens of different clusters cannot be compared, and a new cluster begins with low ones.
 
 Must not know: how things are removed.
 """
 
+import contextlib
 import errno
 import hashlib
 import os
@@ -43,7 +46,10 @@ LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
 _TABLE_AT = 4_096
 _BUCKET = struct.Struct("<Q" + "QQ8s" * ENTRIES_PER_BUCKET)
+_FILE_BYTES = _TABLE_AT + BUCKETS * _BUCKET.size
 _NOTHING = b"\0" * FINGERPRINT_BYTES
+_FS_IOC_SETFLAGS = 0x40086602
+_FS_NOCOW_FL = 0x00800000
 
 
 class FenceBusyError(Exception):
@@ -157,6 +163,11 @@ class Fence:
         finally:
             self._mutex.release()
 
+    def prepare(self) -> None:
+        """Create the file, or fill the holes that a copy has left in it, and close. Raises as `with` does."""
+        with contextlib.closing(self), self:
+            os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
+
     def close(self) -> None:
         """Wait until no thread of this process holds the lock, and close. `with` raises from then on."""
         with self._mutex:
@@ -217,8 +228,10 @@ class Fence:
             raise FenceUnusableError(errno.EINVAL, message)
         # The file is new, or a power loss emptied it. No paused process needs the table then.
         os.ftruncate(self._descriptor, 0)
-        # Allocate all of it now: cleanups must still work when the disk is full.
-        os.posix_fallocate(self._descriptor, 0, _TABLE_AT + BUCKETS * _BUCKET.size)
+        if os.major(self._file[0]) == 0:
+            with contextlib.suppress(OSError):  # as `chattr +C`: otherwise btrfs needs new blocks for every write
+                fcntl.ioctl(self._descriptor, _FS_IOC_SETFLAGS, struct.pack("l", _FS_NOCOW_FL))
+        os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
         os.pwrite(self._descriptor, _MAGIC, 0)
 
     def _drop(self) -> None:

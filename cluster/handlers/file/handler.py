@@ -68,7 +68,6 @@ LOCK_RETRY_S_MAX = 0.25
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
-PURGED_EARLY = "trash_purged_early"
 REFRESH_EVERY_S = 0.1
 """How often every node resolves its roots again. That happens in the background: deriving a target may do no I/O."""
 REFRESHES_PER_S_MAX = 40
@@ -96,7 +95,7 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     default_root: bool = False
     """Whether `temp_dir`, `temp_file` and `garbagetruck run` work in the first root if they are given no folder."""
     free_space_min: str = ""
-    """With less free space on a root's disk, as in `20GiB` or `5%`, the oldest entries of its trash are purged."""
+    """With less free space on a root's disk, as in `20GiB` or `5%`, its trash gives way, oldest entry first."""
 
 
 class RootTable:
@@ -422,9 +421,8 @@ class FileHandler(BatchHandler):
             except Exception as error:  # noqa: BLE001 - the next turn may work
                 purger.note_failure(TRASH, error)
                 pause_s = CLOCK_EVERY_S
-            for note in purger.purged_early:
-                _log.warning(PURGED_EARLY, handler=self._name, root=name, path=printable(note.path))
-            purger.purged_early.clear()
+            for event, path in purger.take_lost():
+                _log.warning(event, handler=self._name, root=name, path=printable(path))
             if (problem := purger.space.purge_problem) and problem != logged:
                 logged = problem
                 _log.warning(PURGE_FAILED, handler=self._name, root=name, problem=problem)
@@ -462,10 +460,16 @@ class FileHandler(BatchHandler):
         return [self._examine(RootState(root)) for root in self._roots]
 
     async def _watch(self, name: str) -> None:
+        """Follow a root, and make its lock before the disk can fill. A cleanup reports what is wrong with the lock."""
+        prepared: RootState | None = None
         while True:
             await asyncio.sleep(max(REFRESH_EVERY_S, len(self._roots) / REFRESHES_PER_S_MAX))
             try:
                 await self._refresh(name)
+                if (state := self._states[name]) is not prepared and state.identity and self._markers.cluster_id:
+                    with contextlib.suppress(OSError, FenceBusyError):
+                        await self._run_blocking(Fence(state.root.real, self._markers.cluster_id).prepare)
+                        prepared = state
             except Exception:  # noqa: BLE001 - for example, no thread is available; the next try may work
                 _log.exception("file_root_not_examined", handler=self._name, root=name)
 

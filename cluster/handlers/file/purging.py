@@ -2,7 +2,7 @@
 
 An entry is purged when two clocks agree: the wall clock has passed the promised time, and the trash's `RunningClock`
 has counted the whole period. So a wall clock that is wrong, at either end, cannot shorten the period. Only a
-floor of free space can: below it, the oldest entries go first, one at a time, until it is met.
+floor of free space can: while it calls for a purge (floor.py), the oldest entries go first, one at a time.
 
 All of this blocks. Must not know: the event loop, claims.
 """
@@ -11,17 +11,19 @@ import contextlib
 import math
 import os
 import time
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
 from garbagetruck.cluster.handlers.file.sizes import bytes_of
-from garbagetruck.cluster.handlers.file.survey import Survey
-from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Note, Shard, Trash, opened_trash
-from garbagetruck.cluster.handlers.file.walk import ForbiddenError, StoppedError, closing
+from garbagetruck.cluster.handlers.file.survey import Size, Survey
+from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, opened_trash
+from garbagetruck.cluster.handlers.file.walk import NO_ROOM, ForbiddenError, StoppedError, closing
 from garbagetruck.cluster.handlers.interface import Space
 
 TURN_S_MAX = 0.2
@@ -38,6 +40,8 @@ RESTORED_MS = 30 * 86_400_000
 """How long after its due time a restored entry still stops a retry of its cleanup."""
 OLDEST_MAX = 5_000
 """How many entries are at hand for the floor. When they are purged, a survey finds more."""
+PURGED_EARLY = "trash_purged_early"
+BYPASSED = "trash_bypassed"
 _CLOCK_BYTES = 20
 
 
@@ -65,14 +69,24 @@ class RunningClock:
     def synchronize(self, trash: Trash) -> int:
         """Catch up with the stored value, store this one, and return it. Raises `OSError`."""
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
-        with closing(os.open("clock", flags, 0o600, dir_fd=trash.descriptor)) as file:
-            stored, at_ms = os.pread(file, _CLOCK_BYTES, 0), monotonic_ms()
-            known = [int(stored)] if stored.isdigit() else []
-            known += [] if self._offset_ms is None else [at_ms + self._offset_ms]
-            now_ms = max(known, default=wall_ms())
-            self._offset_ms = now_ms - at_ms
-            with contextlib.suppress(OSError):  # a full disk must still be purged
+        try:
+            file = os.open("clock", flags, 0o600, dir_fd=trash.descriptor)
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+            return self._catch_up(b"")  # a full disk must still be purged
+        with closing(file):
+            now_ms = self._catch_up(os.pread(file, _CLOCK_BYTES, 0))
+            with contextlib.suppress(OSError):  # likewise
                 os.pwrite(file, b"%0*d" % (_CLOCK_BYTES, now_ms), 0)
+        return now_ms
+
+    def _catch_up(self, stored: bytes) -> int:
+        at_ms = monotonic_ms()
+        known = [int(stored)] if stored.isdigit() else []
+        known += [] if self._offset_ms is None else [at_ms + self._offset_ms]
+        now_ms = max(known, default=wall_ms())
+        self._offset_ms = now_ms - at_ms
         return now_ms
 
 
@@ -99,10 +113,12 @@ class Purger:
         self.period_ms = period_ms
         self.clock = RunningClock()
         self.space = space or Space(store="", free_bytes=0, total_bytes=0)
-        self.purged_early: list[Note] = []
-        """For the caller to report and remove, between turns."""
-        self._floor = floor
-        self._room = Room()
+        self.floor = floor
+        self.lost: deque[tuple[str, str]] = deque()
+        """`PURGED_EARLY` or `BYPASSED`, with the path. Any thread appends, and `take_lost` removes."""
+        self._room = Room(floor)
+        self._size = Size()
+        """Of the trash, by the latest survey that has ended."""
         self._pass: _Pass | None = None
         self._survey = Survey([], {}, 0)
         self._oldest: list[Entry] = []
@@ -127,7 +143,14 @@ class Purger:
             self._look_at_disk(root)
         if not self._has_turn():
             return TURN_S_MAX
-        return PAUSE_S_MIN if self._floor is None else FLOOR_EVERY_S
+        return PAUSE_S_MIN if self.floor is None else FLOOR_EVERY_S
+
+    def take_lost(self) -> list[tuple[str, str]]:
+        """Count and return what was deleted before its time since the last call. Call it between turns."""
+        if taken := [self.lost.popleft() for _ in range(len(self.lost))]:
+            count = self.space.purged_early + len(taken)
+            self.space = replace(self.space, purged_early=count, purged_early_wall_ms=wall_ms())
+        return taken
 
     def note_failure(self, name: str, error: Exception) -> None:
         first = self.space.purge_problem or printable(f"{name}: {getattr(error, 'strerror', None) or error}")
@@ -136,51 +159,63 @@ class Purger:
     def _has_turn(self) -> bool:
         return time.monotonic() < self._turn_ends_s
 
-    def _look_at_disk(self, folder: int) -> bool:
-        """Record how full it is, and return whether it is below the floor."""
-        disk = os.fstatvfs(folder)
-        floor_bytes = 0 if self._floor is None else self._floor.bytes_on(disk)
-        free_bytes, total_bytes = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
-        self.space = replace(self.space, free_bytes=free_bytes, total_bytes=total_bytes, floor_bytes=floor_bytes)
-        if floor_bytes > total_bytes:  # a slip of the unit must not cost the whole trash
-            problem = "the floor of free space is larger than the disk, so it is ignored; lower it"
-            self.space = replace(self.space, purge_problem=self.space.purge_problem or problem)
-        return 0 < floor_bytes <= total_bytes and self._room.is_below(floor_bytes, disk)
+    def _look_at_disk(self, folder: int) -> None:
+        room = self._room
+        room.look(os.fstatvfs(folder), monotonic_ms())
+        self.space = replace(
+            self.space,
+            free_bytes=room.free_bytes,
+            total_bytes=room.total_bytes,
+            free_inodes=room.free_inodes,
+            total_inodes=room.total_inodes,
+            floor_bytes=room.floor_bytes,
+            purge_problem=self.space.purge_problem or room.problem,
+        )
+
+    def _needs_purge(self, trash: Trash) -> bool:
+        self._look_at_disk(trash.descriptor)
+        last, so_far = self._size, self._survey.size
+        return self._room.needs_purge(max(last.file_bytes, so_far.file_bytes), max(last.inodes, so_far.inodes))
 
     def _make_room(self, trash: Trash) -> None:
-        while self._oldest and self._has_turn() and self._look_at_disk(trash.descriptor):
+        while self._oldest and self._has_turn() and self._needs_purge(trash):
             entry = self._oldest[0]
             try:
-                with trash.shard(entry.key) as shard:
-                    if not entry.is_purging and shard.begin_purge(entry.name, self._note_removed):
-                        self._note_purged(entry)
-                    self._delete(shard, f"{entry.key}.{PURGING}")  # also if another node began it
+                with contextlib.suppress(FileNotFoundError), trash.shard(entry.key) as shard:
+                    self._purge_early(shard, entry)
             except (StoppedError, FenceBusyError):
                 self._next_ms = 0  # if the floor is met meanwhile, a pass finishes the folder
                 return
             except (OSError, ForbiddenError) as error:
                 self.note_failure(entry.name, error)
             del self._oldest[0]
+        if not self._oldest and self._room.is_below():
+            for name in takewhile(lambda _: self._has_turn(), trash.shards()):
+                trash.remove_if_empty(name)
 
-    def _note_purged(self, entry: Entry) -> None:
-        if entry.note is not None and entry.note.until_ms > wall_ms():
-            self.purged_early.append(entry.note)
-            self.space = replace(self.space, purged_early=self.space.purged_early + 1)
+    def _purge_early(self, shard: Shard, entry: Entry) -> None:
+        is_whole = not entry.is_purging and not shard.is_spoiled(entry.key)
+        has_begun = is_whole and shard.begin_purge(entry.name, self._note_removed)
+        if has_begun and entry.note is not None and entry.note.until_ms > wall_ms():
+            self.lost.append((PURGED_EARLY, entry.path))
+        for name in {entry.name, f"{entry.key}.{PURGING}"}:  # also if another node began it
+            if shard.look(name) is not None:
+                self._delete(shard, name)
 
     def _measure(self, trash: Trash, now_ms: int) -> None:
         if self._survey.has_ended():
-            needs_more = self._survey.entries and not self._oldest and self._look_at_disk(trash.descriptor)
+            needs_more = self._survey.entries and not self._oldest and self._needs_purge(trash)
             if now_ms < self._next_survey_ms and not needs_more:
                 return
-            self._survey = Survey(trash.shards(), self._survey.folders, OLDEST_MAX if self._floor else 0)
+            self._survey = Survey(trash.shards(), self._survey.folders, OLDEST_MAX if self.floor else 0)
         survey = self._survey
         survey.go_on(trash, self._has_turn)
         if not survey.shards:
             self._oldest = survey.oldest
         if survey.has_ended():
             self._next_survey_ms = now_ms + _pause_ms(survey.listing_s)
-            trash_bytes = survey.file_bytes + sum(survey.folders.values())
-            self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=trash_bytes)
+            self._size = survey.size
+            self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.size.file_bytes)
 
     def _purge_due(self, trash: Trash, now_ms: int) -> None:
         if self._pass is None and now_ms >= self._next_ms:
@@ -200,7 +235,9 @@ class Purger:
                     else:
                         self._list(shard, current, now_ms)
             except StoppedError:
-                current.due.append(f"{name.partition('.')[0]}.{PURGING}")
+                current.due += {name, f"{name.partition('.')[0]}.{PURGING}"}
+            except FileNotFoundError:
+                pass  # another node has removed the empty shard
             except FenceBusyError:
                 current.next_ms = now_ms
             except (OSError, ForbiddenError) as error:

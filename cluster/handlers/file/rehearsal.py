@@ -12,6 +12,8 @@ import secrets
 import shutil
 from pathlib import Path
 
+from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import Note, opened_trash, thing_name, trash_problem
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, closing, open_directory, rename_no_replace
@@ -29,12 +31,18 @@ def probe_name() -> str:
 
 
 def owner_of_new_files(folder: int) -> int | None:
-    """Some storage assigns an owner of its own choice to this user's files. None if no file can be created."""
+    """Some storage assigns an owner of its own choice to this user's files. None if that cannot be found out.
+
+    On a full disk, a file that this user has created earlier tells it.
+    """
     name = probe_name()
     try:
         _touch(folder, name)
         return os.stat(name, dir_fd=folder).st_uid
-    except OSError:
+    except OSError as error:
+        for earlier in (ID_FILE, HOST_FILE) if error.errno in NO_ROOM else ():
+            if os.access(earlier, os.W_OK, dir_fd=folder, effective_ids=True, follow_symlinks=False):
+                return os.stat(earlier, dir_fd=folder, follow_symlinks=False).st_uid
         return None
     finally:
         with contextlib.suppress(OSError):

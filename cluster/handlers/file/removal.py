@@ -21,6 +21,10 @@ With a trash (trash.py), step 4 moves the thing there, and step 5 is left to the
 whatever the option says now: what an earlier attempt moved is still in the trash, and what was restored is kept.
 A restored cluster repeats cleanups under the same key, so an entry that is not about the present thing is set aside.
 
+Deleting needs no room. With a floor of free space, a thing for which the trash has no room takes steps 4 and 5. If the
+tombstone's name has no room, the thing is removed under its own name, and only under the lock. Only a writer without a
+lease can then lose a file, by replacing it between two system calls.
+
 The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
 The blocks of a removed file are freed after the lock is given back, so that a huge one holds nobody up.
 An attempt that has removed a file leaves the lock to the next one of its batch (batch.py). Any other releases it.
@@ -31,6 +35,7 @@ may run. Must not know: the event loop, what a claim is.
 
 import contextlib
 import errno
+import hashlib
 import os
 import shlex
 import stat
@@ -40,10 +45,16 @@ from typing import NoReturn
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
 from garbagetruck.cluster.handlers.file.batch import Batch
-from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable, FenceUnusableError, OvertakenError
+from garbagetruck.cluster.handlers.file.fence import (
+    Fence,
+    FenceBusyError,
+    FenceTable,
+    FenceUnusableError,
+    OvertakenError,
+)
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
-from garbagetruck.cluster.handlers.file.purging import Purger, wall_ms
+from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
 from garbagetruck.cluster.handlers.file.roots import mount_of, mount_within
 from garbagetruck.cluster.handlers.file.sizes import bytes_of, bytes_within
 from garbagetruck.cluster.handlers.file.trash import (
@@ -59,6 +70,7 @@ from garbagetruck.cluster.handlers.file.trash import (
     thing_path,
 )
 from garbagetruck.cluster.handlers.file.walk import (
+    FINGERPRINT_BYTES,
     NO_ROOM,
     Folders,
     ForbiddenError,
@@ -82,6 +94,9 @@ STAMP = "user.garbagetruck.fencing_token"
 
 TURN_S_MAX = 0.5
 """How long a directory is emptied before other removals get the thread; at most a quarter of the attempt's time."""
+IN_PLACE_MAX = 100
+"""So many things of a directory are removed under one hold of the lock, while it cannot be renamed."""
+NOT_TRASHED = "the trash had no room"
 _OF_TARGET = frozenset(
     {
         errno.EACCES,
@@ -101,6 +116,8 @@ _NOT_RENAMED = (
     "; the file system cannot rename it: give it the project quota of its folder and of the trash, or make its project "
     "a root of its own; for a folder in a lower layer of overlayfs, mount with redirect_dir=on; or remove it yourself"
 )
+_FREE_SOME = "; the root's lock needs room there, so free 2 MiB on its disk or under its quota"
+_REMEDIES = {errno.EXDEV: _NOT_RENAMED} | dict.fromkeys(NO_ROOM, _FREE_SOME)
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
 _TOKEN_COUNTER_BITS = 40
 """The bits of a token above these count the cluster's restores (I5)."""
@@ -155,7 +172,7 @@ class Removal:
         self._tombstone = f"{RESERVED_PREFIX}{call.idempotency_key}".encode()
         self._path = f"{place.root.real}/{place.path}"
         self._own_changes = own_changes or OwnChanges()
-        self._clock = purger.clock
+        self._purger = purger
         self._owner = purger.owner
         self._trash_ms = 0 if call.erase else purger.period_ms
         self._until_ms = 0
@@ -166,6 +183,9 @@ class Removal:
         self._trashed_folder = ""
         self._to_erase = ""
         """Its name in the trash, if it must not stay there."""
+        self._bypasses_trash = False
+        self._identity = call.identity
+        """The thing's, after this attempt's own changes."""
         self._is_file = False
         self._removed = False
         self._renamed = False
@@ -199,16 +219,16 @@ class Removal:
         except ForbiddenError as error:
             return self._failed(str(error), retryable=False, of_target=True)
         except OSError as error:
-            problem = (
-                f"{self.place.target}: {error.strerror or error}{_NOT_RENAMED if error.errno == errno.EXDEV else ''}"
-            )
+            problem = f"{self.place.target}: {error.strerror or error}{_REMEDIES.get(error.errno or 0, '')}"
             return self._failed(problem, of_target=is_of_target(error, self.place))
         return self._succeeded() if self._removed else self._with_bytes(CleanupResult.already_gone())
 
     def _succeeded(self) -> CleanupResult:
         if self._until_ms:
             return CleanupResult.trashed(self._until_ms / 1_000, removed_bytes=self._trashed_bytes)
-        return CleanupResult.done(removed_bytes=self._deleted_bytes)
+        if self._bypasses_trash:
+            self._purger.lost.append((BYPASSED, self.place.path))
+        return CleanupResult.done(removed_bytes=self._deleted_bytes, because=NOT_TRASHED * self._bypasses_trash)
 
     def _with_bytes(self, result: CleanupResult) -> CleanupResult:
         return result if self._untouched else replace(result, removed_bytes=self._deleted_bytes)
@@ -337,32 +357,40 @@ class Removal:
         if not batch.folders.fresh and path_of(descriptor) != self._path:
             return None
         status = os.fstat(descriptor)
-        inode = self._take(batch, parent, descriptor, status, table)
+        inode = self._take(batch, parent, descriptor, status, table, noted)
         if self._is_file and status.st_nlink > 1:
             with contextlib.suppress(OSError):
                 self._own_changes.record(status, os.fstat(descriptor))
         return inode
 
     def _take(
-        self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable
+        self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable, noted: bytes | None
     ) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
         call, name = self.call, self.place.name
         check_removable(status, parent, name, self._device, directories=self._directories)
-        if identity(status) != call.identity and not self._own_changes.explain(call.identity, status):
+        if identity(status) != self._identity and not self._own_changes.explain(call.identity, status):
             raise changed(call.identity, identity(status))
         _check_stamp(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
         self._is_file = stat.S_ISREG(status.st_mode)
-        if self._trash_ms:
+        if is_partial := noted is not None and noted == self._partial_mark(
+            status
+        ):  # the trash must not take it for whole
+            self._untouched = False
+        elif self._trash_ms:
             table.store()
-            self._move_to_trash(batch, parent, status)
-            return None
-        table.note(self.place.target, fingerprint(status))
+            if self._move_to_trash(batch, parent, status):
+                return None
+        self._bypasses_trash = self._trash_ms > 0
+        table.note(self.place.target, self._partial_mark(status) if is_partial else fingerprint(status))
         try:
             rename_no_replace(parent, name, self._tombstone)
         except OSError as error:
+            if error.errno in NO_ROOM:
+                self._remove_in_place(parent, descriptor, status, table)
+                return None
             self._untouched &= error.errno in _REFUSALS
             raise
         self._renamed, self._untouched = True, False
@@ -375,10 +403,46 @@ class Removal:
             self._put_back(parent, "it was replaced while it was being removed")
         return self._dispose(parent, moved)
 
+    def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
+        """Remove the thing under its own name. After `IN_PLACE_MAX` things, the next turn tries the rename again."""
+        name, left = self.place.name, IN_PLACE_MAX
+
+        def note_progress(removed: os.stat_result) -> None:
+            nonlocal left
+            left -= 1
+            self._note_progress(removed)
+
+        found = look(parent, name)
+        if found is None or not is_same_after_rename(status, found):
+            raise AttemptError("it was replaced while it was being removed", of_target=True)
+        if not self.call.may_proceed():
+            raise StoppedError
+        self._untouched = False
+        if self._is_file:
+            os.unlink(name, dir_fd=parent)
+            self._deleted_bytes += bytes_of(status)
+        else:
+            table.note(self.place.target, self._partial_mark(status))
+            try:
+                empty_tree(
+                    parent, name, status.st_ino, self._device, lambda: left > 0 and self._has_turn(), note_progress
+                )
+            finally:
+                self._identity = identity(os.fstat(descriptor))
+            if not self.call.may_proceed():
+                raise StoppedError
+            os.rmdir(name, dir_fd=parent)
+        self._removed = self._renamed = True
+
+    def _partial_mark(self, status: os.stat_result) -> bytes:
+        """Is noted in place of the fingerprint once this cleanup has begun to empty a directory under its own name."""
+        return hashlib.blake2b(self._tombstone + fingerprint(status), digest_size=FINGERPRINT_BYTES).digest()
+
     def _finish(self, parent: int, left: os.stat_result, noted: bytes | None) -> int | None:
         """Finish what an earlier attempt has renamed."""
-        if noted not in (fingerprint(left), fingerprint(left, left.st_dev)):
+        if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_mark(left)):
             self._put_back(parent, "an interrupted attempt had renamed something else")
+        self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         return self._dispose(parent, left)
 
     def _dispose(self, parent: int, status: os.stat_result) -> int | None:
@@ -410,15 +474,18 @@ class Removal:
 
     # -- the trash --------------------------------------------------------------------------------------------
 
-    def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> None:
-        """Move the thing, and compare again. If it cannot be moved, it stays."""
+    def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> bool:
+        """Move the thing, and compare again. False if the trash has no room, and a floor lets it give way.
+
+        The refusal counts as being below the floor: the disk's figures show no quota, and may be better a moment later.
+        """
         key, note = self.call.idempotency_key, None
         try:
             trash = batch.trash(self._owner)
             with trash.shard(key, create=True) as shard, shard.locked():
                 if not self.call.may_proceed():
                     raise StoppedError
-                note = self._note(parent, status, self._clock.now_ms(trash))
+                note = self._note(parent, status, self._purger.clock.now_ms(trash))
                 moved = shard.put(key, note, parent, self.place.name)
                 self._renamed, self._untouched = True, False
                 if moved is not None and not is_same_after_rename(status, moved):
@@ -427,10 +494,22 @@ class Removal:
             self._untouched &= note is None or error.errno in _REFUSALS | NO_ROOM
             if self._renamed or isinstance(error, UntrustedTrashError):
                 raise
-            purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
-            remedy = f"; run `{purge}`, or give the trash a floor of free space" if error.errno in NO_ROOM else ""
-            raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}{remedy}") from error
+            if error.errno == errno.ENOENT and note is None:
+                raise FenceBusyError("an empty folder of the trash has just been removed") from error
+            if error.errno not in NO_ROOM:
+                raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}") from error
+            if self._purger.floor is None:
+                raise AttemptError(f"it cannot be moved to the trash: {error.strerror}; {self._advice()}") from error
+            return False
         self._note_trashed(note, status)
+        return True
+
+    def _advice(self) -> str:
+        """For a trash without room and without a floor."""
+        purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
+        free = f"run `{purge}` (or a shorter time)" if self._purger.space.trash_entries else "free some space"
+        floor = 'set `free_space_min = "5%"` (for a worker, `--free-space-min 5%`)'
+        return f"{floor}, so that things are deleted for good while there is no room; or {free}"
 
     def _note_trashed(self, note: Note, status: os.stat_result) -> None:
         self._removed, self._until_ms = True, note.until_ms

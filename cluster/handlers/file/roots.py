@@ -60,8 +60,10 @@ class Markers:
     an id says that an operator has vouched for the folder, so it gets the id that this node last saw at its path.
     """
 
-    def __init__(self, data_dir: Path | None = None, *, joined: bool = False) -> None:
+    def __init__(self, data_dir: Path | None = None, *, joined: bool = False, cluster_id: str = "") -> None:
         """Without `data_dir` it remembers until the process ends. `joined`: other nodes had the roots first."""
+        self.cluster_id = cluster_id
+        """Names the roots' lock. Empty while it is not known."""
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
         self._seen: dict[str, str] = {}

@@ -15,18 +15,29 @@ from garbagetruck.cluster.handlers.file.walk import path_of
 
 
 @dataclass(slots=True)
+class Size:
+    file_bytes: int = 0
+    inodes: int = 0
+
+    def add(self, file_bytes: int, inodes: int) -> None:
+        self.file_bytes += file_bytes
+        self.inodes += inodes
+
+
+@dataclass(slots=True)
 class Survey:
     """One round through all shards."""
 
     shards: list[str]
     """Those that are still to be listed."""
-    known: dict[str, int]
+    known: dict[str, Size]
     """The `folders` of the round before."""
     oldest_max: int
     entries: int = 0
-    file_bytes: int = 0
-    folders: dict[str, int] = field(default_factory=dict)
-    """Their bytes, by name."""
+    size: Size = field(default_factory=Size)
+    """Of all that is measured so far, with the notes."""
+    folders: dict[str, Size] = field(default_factory=dict)
+    """What is in each, by name."""
     oldest: list[Entry] = field(default_factory=list)
     """Once all shards are listed, the oldest comes first. An entry without a note is left to an operator."""
     listing_s: float = 0.0
@@ -48,18 +59,22 @@ class Survey:
         while self._unmeasured and has_turn():
             name, sizes = self._unmeasured[-1]
             try:
-                self.folders[name] += next(sizes)
+                found = next(sizes)
             except (StopIteration, OSError):
                 self._unmeasured.pop()
+            else:
+                self.folders[name].add(found, 1)
+                self.size.add(found, 1)
 
     def _list(self, shard: Shard) -> None:
         for entry in entries_of(shard):
             self.entries += 1
             if entry.note is not None:
                 self.oldest.append(entry)
+            self.size.add(entry.size or 0, 2)
             if entry.size is not None:
-                self.file_bytes += entry.size
                 continue
-            self.folders[entry.name] = self.known.get(entry.name, 0)
+            within = self.folders[entry.name] = self.known.get(entry.name, Size())
+            self.size.add(within.file_bytes, within.inodes)
             if entry.name not in self.known:
                 self._unmeasured.append((entry.name, sizes_within(f"{path_of(shard.descriptor)}/{entry.name}")))

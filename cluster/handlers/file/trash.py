@@ -12,6 +12,7 @@ Invariants:
 - A thing is in the trash exactly while KEY.DUE exists. One rename puts it there, and one takes it out.
 - The note is written before the thing arrives, and removed after it has left. It is a symbolic link, because a file
   system journals those in order with renames; a file's content would need an fsync.
+- A purge needs no room. If a folder cannot be renamed, its note gets the time `SPOILED_S`, and it is emptied in place.
 - A note or a thing changes only under its shard's lock, so nodes and commands can work side by side.
 - No link is followed, and no folder of another user is trusted.
 
@@ -26,6 +27,7 @@ import secrets
 import stat
 import time
 from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -34,6 +36,7 @@ from garbagetruck.base.platforms import IS_LINUX, fcntl
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.walk import (
+    NO_ROOM,
     OnRemoved,
     closing,
     device_of,
@@ -49,6 +52,8 @@ PURGING = "purging"
 NAME = re.compile(r"(?P<key>[0-9a-f]{32})(?:\.(?P<part>[0-9]{1,18}|restored|purging))?")
 """The names in a shard that belong to entries."""
 NOTE_BYTES_MAX = 65_536
+SPOILED_S = 1_000_000_000
+"""A time in 2001. Any file system can store it, and no tool resets times to it."""
 LOCK_POLL_S = 0.001
 LOCK_WAIT_S = 0.02
 """How long a node waits for a shard. A holder needs a few file system calls."""
@@ -118,6 +123,16 @@ class Trash:
         """Open the shard of a key, or the shard with this name."""
         with _own_folder(self.descriptor, key[:2], self._owner, create=create) as folder:
             yield Shard(folder, self._owner, self._lock_wait_s)
+
+    def remove_if_empty(self, name: str) -> None:
+        """Free the two inodes of a shard that holds nothing. Raises nothing: one that is in use stays."""
+        with contextlib.suppress(OSError, FenceBusyError):
+            with self.shard(name) as shard:
+                if shard.has_only_its_lock():
+                    with shard.locked():
+                        if shard.has_only_its_lock():
+                            os.unlink("lock", dir_fd=shard.descriptor)
+            os.rmdir(name, dir_fd=self.descriptor)
 
 
 @contextlib.contextmanager
@@ -199,7 +214,18 @@ class Shard:
                 if time.monotonic() >= until_s:
                     raise FenceBusyError(f"another process holds a lock in {TRASH}")
                 time.sleep(LOCK_POLL_S)
+            if (named := self.look("lock")) is None or named.st_ino != os.fstat(lock).st_ino:
+                raise FenceBusyError(f"an empty folder in {TRASH} has just been removed")
             yield
+
+    def has_only_its_lock(self) -> bool:
+        with os.scandir(self.descriptor) as entries:
+            return [each.name for each in islice(entries, 2)] == ["lock"]
+
+    def is_spoiled(self, key: str) -> bool:
+        """Whether the purge of the key's folder has begun under its own name."""
+        found = self.look(key) or self.look(f"{key}.{RESTORED}")
+        return found is not None and found.st_mtime == SPOILED_S
 
     def names(self) -> list[str]:
         return os.listdir(self.descriptor)  # noqa: PTH208 - by descriptor
@@ -240,6 +266,8 @@ class Shard:
         for part in (note.due_ms, PURGING):
             if self.look(f"{key}.{part}") is not None:
                 self._write(other, _NOTE_PREFIX + msgspec.json.encode(note))
+                if self.is_spoiled(key):
+                    self._spoil(other)
                 rename_no_replace(self.descriptor, f"{key}.{part}".encode(), f"{other}.{part}".encode())
         self.drop_note(key, restored_too=True)
 
@@ -257,25 +285,25 @@ class Shard:
     ) -> bool:
         """Delete the thing with this name, and its note. False if it was restored or purged meanwhile.
 
-        Also raises what `empty_tree` raises. A folder is then left as KEY.purging, which no restore takes for whole.
+        Also raises what `empty_tree` raises. No restore then takes what is left of a folder for the whole.
         """
         key = name.partition(".")[0]
-        remains = f"{key}.{PURGING}"
         status = self.begin_purge(name, on_removed)
         if status is None or not stat.S_ISDIR(status.st_mode):
             return status is not None
+        remains = name if self.look(name) is not None else f"{key}.{PURGING}"
         with contextlib.suppress(FileNotFoundError):  # another process has finished it
             device = device_of(os.fstat(self.descriptor))
             empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
             os.rmdir(remains, dir_fd=self.descriptor)
-        if self.look(remains) is not None:
+        if self.look(remains) or self.look(f"{key}.{PURGING}"):
             raise FenceBusyError("another process is still purging it")
         with self.locked():
             self.drop_note(key)
         return True
 
     def begin_purge(self, name: str, on_removed: OnRemoved) -> os.stat_result | None:
-        """Delete a file, or rename a folder to KEY.purging. Return what was there."""
+        """Delete a file, or mark a folder as partly purged. Return what was there."""
         key = name.partition(".")[0]
         with self.locked():
             status = self.look(name)
@@ -284,8 +312,18 @@ class Shard:
                 on_removed(status)
                 self.drop_note(key)
             elif status is not None and not name.endswith(PURGING):
-                rename_no_replace(self.descriptor, name.encode(), f"{key}.{PURGING}".encode())
+                try:
+                    rename_no_replace(self.descriptor, name.encode(), f"{key}.{PURGING}".encode())
+                except OSError as error:
+                    if error.errno not in NO_ROOM:
+                        raise
+                    self._spoil(key)
         return status
+
+    def _spoil(self, key: str) -> None:
+        for name in (key, f"{key}.{RESTORED}"):
+            with contextlib.suppress(FileNotFoundError):
+                os.utime(name, (SPOILED_S, SPOILED_S), dir_fd=self.descriptor, follow_symlinks=False)
 
     def _write(self, name: str, text: bytes) -> None:
         try:

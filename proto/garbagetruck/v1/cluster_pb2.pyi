@@ -194,6 +194,7 @@ class Space(_message.Message):
     PURGE_PROBLEM_FIELD_NUMBER: _builtins.int
     FREE_INODES_FIELD_NUMBER: _builtins.int
     TOTAL_INODES_FIELD_NUMBER: _builtins.int
+    PURGED_EARLY_WALL_MS_FIELD_NUMBER: _builtins.int
     handler: _builtins.str
     """The handler's name."""
     store: _builtins.str
@@ -211,7 +212,9 @@ class Space(_message.Message):
     purged_bytes: _builtins.int
     """What this node has freed by purging since its handler started."""
     purged_early: _builtins.int
-    """How many entries it has purged before their time since then, for the floor."""
+    """How many things it has deleted before their time since then, for the floor: from the trash, or instead of moving
+    them there.
+    """
     purges_failed: _builtins.int
     """How many of its purges have failed since then."""
     purge_problem: _builtins.str
@@ -220,6 +223,8 @@ class Space(_message.Message):
     """How many more files its file system can take."""
     total_inodes: _builtins.int
     """How many it can take in all. 0: it has no such limit, or does not report one."""
+    purged_early_wall_ms: _builtins.int
+    """When `purged_early` last rose, in milliseconds since 1970. 0: never."""
     def __init__(
         self,
         *,
@@ -236,10 +241,11 @@ class Space(_message.Message):
         purge_problem: _builtins.str = ...,
         free_inodes: _builtins.int = ...,
         total_inodes: _builtins.int = ...,
+        purged_early_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "trash_bytes", b"trash_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "free_inodes", b"free_inodes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "total_inodes", b"total_inodes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "free_inodes", b"free_inodes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purged_early_wall_ms", b"purged_early_wall_ms", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "total_inodes", b"total_inodes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__trash_bytes: _TypeAlias = _typing.Literal["trash_bytes"]  # noqa: Y015
     _WhichOneofArgType__trash_bytes: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes"]  # noqa: Y015

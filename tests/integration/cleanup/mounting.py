@@ -16,6 +16,10 @@ class Mounts:
         """Another device."""
         self._mount("-t", "tmpfs", "-o", options, "tmpfs", str(point))
 
+    def image(self, image: Path, point: Path) -> None:
+        """A file system in a file."""
+        self._mount("-o", "loop", str(image), str(point))
+
     def bind(self, source: Path, point: Path) -> None:
         """Another place of the same device, whose number does not tell."""
         self._mount("--bind", str(source), str(point))

@@ -34,7 +34,7 @@ class FakeDisk:
 
     def __init__(self, root, monkeypatch):
         self.root, self.others, self.inodes, self.lags, self.now_ms = root, 0, 1_000, False, 0
-        self._used = 0
+        self._used, self.told = 0, {}
         monkeypatch.setattr(os, "fstatvfs", lambda _folder: self.status())
         monkeypatch.setattr(purging, "monotonic_ms", lambda: self.now_ms)
         monkeypatch.setattr(purging, "TURN_S_MAX", 60.0)
@@ -44,12 +44,13 @@ class FakeDisk:
         used = sum(each.lstat().st_size == UNIT and not each.is_dir() for each in self.root.rglob("*"))
         self._used = max(used, self._used if self.lags else 0)
         free, inodes = 20 - self.others - self._used, self.inodes - self._used
-        return SimpleNamespace(f_frsize=UNIT, f_blocks=20, f_bavail=free, f_files=1_000, f_favail=inodes)
+        figures = {"f_blocks": 20 * 16, "f_bavail": max(0, free) * 16, "f_files": 1_000, "f_favail": inodes}
+        return SimpleNamespace(f_frsize=UNIT // 16, **figures | self.told)
 
-    def turns(self, *purgers, count=3):
-        """A second passes before each."""
-        for purger in purgers * count:
-            self.now_ms += 1_000
+    def turns(self, *purgers, count=8):
+        """A second passes before each round. By default, a dip has lasted in the end."""
+        for number, purger in enumerate(purgers * count):
+            self.now_ms += 0 if number % len(purgers) else 1_000
             with walk.closing(os.open(self.root, os.O_PATH)) as descriptor:
                 purger.turn(descriptor)
         return in_trash(self.root)
@@ -130,7 +131,7 @@ async def test_purges_at_their_time_are_counted(disk, monkeypatch):
     await disk.throw_away("file", "folder/a", "folder/b", trash="1s")
     monkeypatch.setattr(purging, "wall_ms", lambda: 1 << 60)
     assert disk.turns(purger := Purger(0)) == []
-    assert (purger.space.purged_bytes, purger.space.purged_early, purger.space.trash_bytes) == (3 * UNIT, 0, 0)
+    assert (purger.space.purged_bytes, purger.take_lost(), purger.space.trash_bytes) == (3 * UNIT, [], 0)
 
 
 # -- The floor ---------------------------------------------------------------------------------------------------------
@@ -145,7 +146,7 @@ async def test_the_oldest_go_until_the_floor_is_met(disk, monkeypatch, nodes):
     assert disk.turns(*purgers) == NAMES
     disk.others = 3
     assert disk.turns(*purgers) == NAMES[3:]
-    assert sum(each.space.purged_early for each in purgers) == 3
+    assert sorted(path for each in purgers for _, path in each.take_lost()) == NAMES[:3]
     assert sum(each.space.purged_bytes for each in purgers) == 3 * UNIT
 
 
@@ -205,10 +206,71 @@ async def test_i1_a_floor_out_of_reach_takes_only_the_trash(tmp_path, disk):
     assert "purged it early" in trash_command(tmp_path, "restore", "old", exits=4)[1]
 
 
-async def test_a_floor_larger_than_the_disk_purges_nothing(disk):
-    await disk.throw_away("42")
-    assert disk.turns(purger := keeping_free(20_000)) == ["42"]
+async def test_a_floor_larger_than_the_disk_only_saves_it_from_filling(disk):
+    await disk.throw_away(*NAMES)
+    assert disk.turns(purger := keeping_free(20_000)) == NAMES
     assert "larger than the disk" in purger.space.purge_problem
+    disk.others = 10
+    assert disk.turns(purger) == NAMES[1:]
+
+
+async def test_a_floor_holds_on_a_disk_that_shrinks(disk):
+    await disk.throw_away(*NAMES[:3])
+    purger = keeping_free(10)
+    assert disk.turns(purger) == NAMES[:3]
+    disk.others, disk.told = 15, {"f_blocks": 5 * 16}
+    assert (disk.turns(purger), purger.space.purge_problem) == ([], "")
+
+
+@pytest.mark.parametrize(
+    "told",
+    [
+        {"f_favail": -1},
+        {"f_favail": 2**64 - 1},
+        {"f_favail": 0, "f_files": 0},
+        {"f_favail": 0, "f_files": -1},
+        {"f_bavail": 0, "f_blocks": 0},
+        {"f_bavail": -1},
+        {"f_bavail": 0, "f_blocks": 2**64 - 1},
+    ],
+    ids=str,
+)
+async def test_a_figure_that_the_disk_does_not_know_purges_nothing(disk, told):
+    await disk.throw_away("42")
+    disk.told = told
+    purger = keeping_free(5)
+    assert disk.turns(purger) == ["42"]
+    space = purger.space
+    assert (space.total_inodes, space.total_bytes) == ((0, 20 * UNIT) if "f_favail" in told else (1_000, 0))
+
+
+@pytest.mark.parametrize(
+    ("entries", "free", "after_dip", "at_last"),
+    [
+        pytest.param(8, 9, 8, 5, id="a shallow dip may pass"),
+        pytest.param(10, 4, 8, 2, id="half of the floor is kept at once"),
+        pytest.param(2, 0, 2, 0, id="a small trash goes only if the disk stays full"),
+        pytest.param(2, 7, 2, 0, id="a part of what is missing is worth a purge"),
+    ],
+)
+async def test_a_short_dip_spares_the_trash(disk, entries, free, after_dip, at_last):
+    await disk.throw_away(*NAMES[:entries])
+    purger = keeping_free(12)
+    for _ in range(2):
+        disk.others = 20 - entries - free
+        assert len(disk.turns(purger, count=4)) == after_dip
+        disk.others = 0
+        disk.turns(purger, count=1)
+    disk.others = 20 - entries - free
+    assert len(disk.turns(purger)) == at_last
+
+
+async def test_a_trash_that_would_gain_little_stays_until_the_disk_is_nearly_full(tmp_path, disk):
+    await throw_away(tmp_path, "tiny")
+    disk.others = 13
+    assert disk.turns(purger := keeping_free(12), count=60) == ["tiny"]
+    disk.others = 15
+    assert disk.turns(purger, count=1) == []
 
 
 async def test_a_stuck_folder_is_reported_and_passed_over(disk, monkeypatch):
@@ -222,13 +284,14 @@ async def test_a_stuck_folder_is_reported_and_passed_over(disk, monkeypatch):
     await disk.throw_away("stuck/a", "stuck/b", "older", "newer")
     monkeypatch.setattr(os, "unlink", refuse_slowly)
     monkeypatch.setattr(purging, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: now_s[0]}))
-    assert disk.turns(purger := keeping_free(17), count=5) == ["newer", "stuck"]
+    assert disk.turns(purger := keeping_free(17), count=12) == ["newer", "stuck"]
     assert purger.space.purges_failed
     assert "Permission denied" in purger.space.purge_problem
 
 
 async def test_each_early_purge_is_logged(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
+    monkeypatch.setattr(floor, "DIP_MS", 0)
     await disk.throw_away(*NAMES)
     with structlog.testing.capture_logs() as lines:
         async with file_handler(tmp_path, free_space_min="60%") as handler:
@@ -236,6 +299,7 @@ async def test_each_early_purge_is_logged(tmp_path, disk, monkeypatch):
             (space,) = handler.list_space()
     assert [(each["event"], each["path"]) for each in lines] == [("trash_purged_early", each) for each in NAMES[:2]]
     assert (space.free_bytes, space.floor_bytes, space.purged_early) == (12 * UNIT, 12 * UNIT, 2)
+    assert space.purged_early_wall_ms == pytest.approx(time.time() * 1_000, abs=60_000)
 
 
 @pytest.mark.parametrize("has_floor", [True, False])
@@ -243,9 +307,9 @@ async def test_only_a_floor_keeps_a_fake_disk_from_filling(tmp_path, disk, has_f
     purger, free = keeping_free(5) if has_floor else Purger(0), []
     for number in range(25):
         await disk.throw_away(f"{number:02}")
-        free.append(disk.status().f_bavail)
+        free.append(disk.status().f_bavail // 16)
         disk.turns(purger, count=1)
-    assert min(free) == (4 if has_floor else -5)
+    assert min(free) == (2 if has_floor else 0)
     trash_command(tmp_path, "restore", *map(str, range(10, 25)))
 
 
@@ -318,7 +382,8 @@ async def test_a_small_disk_fills_without_a_floor_and_recovers_with_one(small):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["btrfs", "xfs"])
-async def test_a_disk_that_frees_late_keeps_its_newest_entries(small, kind):
+async def test_a_disk_that_frees_late_keeps_its_newest_entries(small, kind, monkeypatch):
+    monkeypatch.setattr(floor, "DIP_MS", 0)
     image = small.path.with_name("image")
     run("truncate", "-s", "320M", image)
     run(f"mkfs.{kind}", image)

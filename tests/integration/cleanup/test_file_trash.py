@@ -131,7 +131,7 @@ async def test_file_stays_if_move_fails(root, leader, monkeypatch, number):
     monkeypatch.setattr(trash, "rename_no_replace", refuse)
     result = await clean(leader, "42")
     assert (result.verdict, result.retryable, result.untouched) == (Verdict.FAILED, True, True)
-    assert ("trash purge" in result.error) == (number == errno.ENOSPC)
+    assert ("set `free_space_min" in result.error) == (number == errno.ENOSPC)
     assert target.exists()
     assert traces(root) == []
 
