@@ -161,7 +161,7 @@ class Simulation:
         return Application(
             world=world,
             stores=Stores(world, self._network, self._store),
-            oracle=ApplicationOracle(self._store.objects, world.fail, lambda: world.now_ns),
+            oracle=ApplicationOracle(self._store.objects, world.fail, lambda: world.now_ns, world.seed % 3 > 0),
             leases=self.oracle,
             jobs=[JOBS[name] for name in plan.jobs],
             cancels=CANCEL in plan.faults,

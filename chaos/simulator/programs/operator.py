@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from garbagetruck.base.waits import Wait
 from garbagetruck.chaos.simulator.fleet import GRACE_S, Fleet
 from garbagetruck.chaos.simulator.programs.jobs import FOLDERS, LONG_GRACE_S
 from garbagetruck.chaos.simulator.programs.program import CONFINED, OPERATOR, TTL_S, Application, connect, token_of
@@ -15,7 +16,7 @@ from garbagetruck.chaos.simulator.programs.workers import WORKERS
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.client import Brake, Cleanup, CleanupSettings, GarbageTruckError, Refused, Resource, Truck
-from garbagetruck.client.errors import Gone, RequestTooOld
+from garbagetruck.client.errors import Gone, PreconditionFailed, RequestTooOld
 from garbagetruck.cluster.access.grants import proof_line
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER
@@ -156,9 +157,12 @@ class Operator:
             self._braked.pop()
         for ticket in self._application.oracle.waiting_tickets():
             ticket.may_have_ended = True
-            with suppress(Gone):
+            with suppress(Gone, *(PreconditionFailed,) if self._application.oracle.lost_tokens else ()):
                 async with truck.take_over(ticket.text, ttl=TTL_S):
                     ticket.has_ended = lambda: True
+        for notice in (await truck.status()).cleanup.held_back if self._application.oracle.ends_waits else ():
+            if notice.kind == Wait.RESTORED and notice.namespace:
+                await truck.in_namespace(notice.namespace).cleanups.resume(end_wait=True, reason="the run ends")
 
     async def _look(self, truck: Truck) -> None:
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}

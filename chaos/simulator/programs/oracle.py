@@ -74,6 +74,8 @@ class ApplicationOracle:
     existing: Container[str]
     fail: Callable[[str], None]
     now_ns: Callable[[], int] = lambda: 0
+    ends_waits: bool = False
+    """Whether the operator ends the waits after a restore. Otherwise only new temporary things have to go."""
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)
     erasures: list[Intent] = field(default_factory=list)
@@ -195,9 +197,7 @@ class ApplicationOracle:
             *named,
             *(each.thing for each in self.tickets if each.is_lasting and not (each.text or each.has_ended())),
         ]
-        if self.lost_tokens and any(
-            each.is_lasting for each in self.tickets
-        ):  # only new temporary things need not wait
+        if self.lost_tokens and not self.ends_waits and any(each.is_lasting for each in self.tickets):
             tracked = (
                 each for each in there if each.startswith(TEMPORARY) and self.written[each] > self.lost_tokens[-1]
             )
