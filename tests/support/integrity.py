@@ -125,6 +125,7 @@ def check_delays(state: State) -> None:
             assert state.first_due_ms(resource) == resource.due_ms
         else:
             assert delay.since_ms == (resource.first_due_ms or delay.since_ms)
+            assert delay.group.queue == indexes.queue_of(resource)
     unswept = (each for each in state.delays.rows if each not in due)
     assert all(state.resources.of_generation(each).due_ms <= state.clock_ms for each in unswept)
     groups = {each.group for each in state.delays.rows.values()}

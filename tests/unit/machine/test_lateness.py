@@ -6,9 +6,17 @@ from msgspec.structs import replace
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import lateness, tables
-from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSpec, ReportResult, worker_prefix
+from garbagetruck.cluster.machine.model import (
+    Bounds,
+    BrakeSettings,
+    CleanupSpec,
+    ReportResult,
+    Succession,
+    worker_prefix,
+)
 from garbagetruck.cluster.machine.operations import NoteRefusal, OpenBreaker, OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Acknowledged, ResourceChanged
+from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file
 
@@ -142,6 +150,19 @@ def test_a_brake_is_the_reason_of_only_what_it_holds(log):
     log.release(log.lease(cleanup=file("r")).id)
     log.advance(500)
     assert ages(log) == {Wait.BRAKE: HOUR_MS + 500, Wait.DUE: 500}
+
+
+def test_the_wait_after_a_restore_counts(log):
+    log.lease("timer", ttl_ms=30 * DAY_MS)
+    fall_due(log)
+    log.claim()
+    begin_incarnation(integrity.state_of(log.machine), Succession(2, log.machine.members(), "a backup"))
+    log.enter_epoch()
+    log.advance(HOUR_MS)
+    assert ages(log) == {Wait.PAUSED: HOUR_MS}
+    log.one(log.resuming())
+    log.advance(DAY_MS)
+    assert ages(log) == {Wait.RESTORED: HOUR_MS + DAY_MS}
 
 
 def test_the_cleanups_of_one_host_count(log):
