@@ -196,13 +196,15 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     twice_max = sum(_lost_with_leases_max(state, name) for name in recent)
     overdue = {name: state.overdue.holders.get(name, ()) for name in recent}
     missing_max = lost + silent + sum(map(len, overdue.values()))
-    newcomers_max = min(missing_max, len(state.arrivals))
-    if not _too_many(settings, missing_max, lost + max(0, with_leases - twice_max) - newcomers_max):
+    known_min = lost + max(0, with_leases - twice_max)
+    may_be_enough = _too_many(settings, missing_max, known_min - min(missing_max, len(state.arrivals)))
+    newcomers = departures.newcomers(state, list(recent)) if may_be_enough else 0
+    if not _too_many(settings, missing_max, known_min - min(missing_max, newcomers)):
         return  # too few even for the smallest possible total, so skip the exact count
     known = lost + max(0, with_leases - sum(_count_lost_with_leases(state, name) for name in recent))
     missing = [(name, each) for name, some in overdue.items() for each in sorted(some) if each not in recent[name]]
     unheard = silent + len(missing)
-    known -= min(lost + unheard, departures.newcomers(state, list(recent)))  # one in place of each, at most
+    known -= min(lost + unheard, newcomers)  # one in place of each, at most
     if not _too_many(settings, lost + unheard, known):
         return
     missing += [(name, holder) for name, some in recent.items() for holder in some]
