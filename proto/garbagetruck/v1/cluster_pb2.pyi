@@ -320,7 +320,7 @@ Global___WaitingHandler: _TypeAlias = WaitingHandler  # noqa: Y015
 @_typing.final
 class FleetBrakeStatus(_message.Message):
     """The settings and state of the fleet's brake. It looks at the holders of all namespaces whose own brake is enabled,
-    and holds those namespaces.
+    and holds those of them that lost holders.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
