@@ -113,6 +113,11 @@ async def test_operator_holds_one_file_and_cleans_rest(browser, secured):
     assert all(each.exists() for each in files)
     await act(browser, "Resume")
     await eventually(lambda: [each for each in files if each.exists()] == files[:1])
+    await browser.click("History")
+    await browser.type("since", "2 hours ago")
+    await browser.type("target", "f2\n")
+    await browser.at("//bdi/mark[.='f2']")
+    assert await browser.value("document.documentElement.scrollWidth") == 360
     assert await browser.send("/se/log", type="browser") == [], "no script failed, and the policy blocked nothing"
     await come_from_a_foreign_page(browser, url)
     secured.signal("n1", signal.SIGKILL)

@@ -25,7 +25,7 @@ LATELY_MS = HOUR_MS
 """How far back the first page looks for a grant that sees a part. The storage reads all rows to find that part."""
 WITHIN_DEFAULT = "7d"
 
-BRAKED = "What they used is safe for now. Release the brake only if they are gone, and not merely cut off."
+BRAKED = "What they used is safe for now. If they are cut off, mend their network. Release it only if they are gone."
 NOTICES = {
     Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
@@ -60,7 +60,7 @@ ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "C
 ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
 LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
 """The class in the style sheet for each severity, the worst first."""
-VIEWS = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
+VIEWS: dict[str, str] = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
 VIEWS |= {Wait.CONTAINS_KEPT: "orphaned", Wait.SWEEP: "orphaned", Wait.HOLD: "", Wait.HOLDER_REFUSED: ""}
 """Which list has the cleanups that wait for a reason, if they are not simply due. What is held may be in any state."""
 EVENT_TYPES = {word(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
@@ -207,12 +207,13 @@ async def now(visit: Visit) -> Context:
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
     since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
     found, late = problems(status), overdue(status.cleanup)
+    ranked: list[Problem | Overdue] = [*found, *late]
     return {
         "status": status,
         "roots": sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes),
         "problems": found,
         "overdue": late,
-        "worst": min((*found, *late), key=_rank, default=None),
+        "worst": min(ranked, key=_rank, default=None),
         "curves": visit.curves.values(),
         "refusals": sorted(refusals, key=lambda each: -each[1].last_wall_ms),
         "cleaned": await ended(visit, "", GLANCE_ROWS_MAX, floor_ms=since_ms) if _may_read(visit) else None,
