@@ -175,6 +175,8 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         else:
             way = _waiting(each.namespace, each.kind), "Show the cleanups"
         meaning = meaning if each.go_on or not action else ""
+        if each.kind == Wait.RESTORED and each.go_on:
+            meaning = f"Once no program relies on a lost one, `{each.go_on}` ends the wait."
         found.append(Problem(_level(each), title, each.description, *way, meaning, each.kind))
     return sorted(found, key=_rank)
 

@@ -80,6 +80,12 @@ async def test_full_disk_is_critical_and_comes_first(site, path):
     assert re.search("critical the disk of n1 is almost full.* warning n3 .* does not answer", page.text)
 
 
+async def test_wait_after_a_restore_names_the_command_that_ends_it(site, monkeypatch):
+    notice = cluster_pb2.CleanupNotice(kind="restored", description="waits", go_on="garbagetruck cleanup resume -n a")
+    change_answers(monkeypatch, "ClusterService.GetStatus", lambda it: it.status.cleanup.held_back.append(notice))
+    assert f"<code>{notice.go_on}</code> ends the wait" in (await site.get("/")).body
+
+
 async def test_first_page_says_nothing_twice(site):
     await add_namespace(site, "media")
     for name in "default", "media":
