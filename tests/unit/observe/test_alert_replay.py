@@ -257,12 +257,12 @@ def accept(site):
     site.result = ReportResult.ACCEPTED
 
 
-@pytest.mark.parametrize("cause", [pause, stall, fail, accept])
-def test_a_day_without_cleanups_raises_an_alert(tmp_path, cause):
+@pytest.mark.parametrize(("cause", "minutes"), [(stall, DAY), (pause, 70), (fail, 70), (accept, 70)])
+def test_a_day_without_cleanups_raises_an_alert(tmp_path, cause, minutes):
     site = Site(nodes=1)
     cause(site)
     site.scale_in("web", 9, "sigterm")
-    site.run(DAY - 1)
+    site.run(minutes)
     site.assert_raised(tmp_path, warning=["OrphansNotReclaimed"])
 
 
