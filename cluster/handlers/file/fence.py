@@ -30,6 +30,7 @@ import os
 import re
 import struct
 import threading
+import time
 from typing import Any
 
 from garbagetruck.base.platforms import fcntl
@@ -40,6 +41,8 @@ BUCKETS = 8_192
 ENTRIES_PER_BUCKET = 5
 LOCAL_WAIT_S_MAX = 1.0
 """How long an attempt waits for another of the same process: far longer than a few file system calls take."""
+IDLE_S_MAX = 3.0
+"""After this, the file is closed. While it is open, its volume can be neither unmounted nor made read-only."""
 
 LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
 
@@ -141,6 +144,7 @@ class Fence:
         self._checked = False
         """Whether the format has been checked since the file was opened. Nobody rewrites a valid header."""
         self._closed = False
+        self._used_s = 0.0
         self._table = FenceTable(-1)
 
     def __enter__(self) -> FenceTable:
@@ -151,7 +155,7 @@ class Fence:
         except BaseException:
             self._mutex.release()
             raise
-        self._table = FenceTable(self._descriptor)
+        self._table, self._used_s = FenceTable(self._descriptor), time.monotonic()
         return self._table
 
     def __exit__(self, *_: object) -> None:
@@ -167,6 +171,14 @@ class Fence:
         """Create the file, or fill the holes that a copy has left in it, and close. Raises as `with` does."""
         with contextlib.closing(self), self:
             os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
+
+    def close_if_idle(self) -> None:
+        """The next `with` opens the file again."""
+        if time.monotonic() - self._used_s > IDLE_S_MAX and self._mutex.acquire(blocking=False):
+            try:
+                self._drop()
+            finally:
+                self._mutex.release()
 
     def close(self) -> None:
         """Wait until no thread of this process holds the lock, and close. `with` raises from then on."""

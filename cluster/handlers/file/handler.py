@@ -414,8 +414,10 @@ class FileHandler(BatchHandler):
             state, purger, pause_s = self._states[name], self._purgers[name], PAUSE_S_MIN
             if state.identity is None:
                 continue
+            folders = Folders(state.root, state.identity)
+            fences = [fence for (root, _), fence in self._fences.items() if root == name]
             try:
-                pause_s = await self._run_blocking(partial(_take_turn, purger, Folders(state.root, state.identity)))
+                pause_s = await self._run_blocking(partial(_take_turn, purger, folders, fences))
             except RootChangedError:
                 continue  # `_watch` reports it
             except Exception as error:  # noqa: BLE001 - the next turn may work
@@ -522,7 +524,9 @@ def _stores_of(roots: Sequence[Root]) -> tuple[Store, ...]:
     return (Store("", place=roots[0].configured), *each_root)
 
 
-def _take_turn(purger: Purger, folders: Folders) -> float:
+def _take_turn(purger: Purger, folders: Folders, fences: Sequence[Fence]) -> float:
+    for fence in fences:
+        fence.close_if_idle()
     with folders:
         return purger.turn(folders.root())
 

@@ -14,12 +14,12 @@ import pytest
 import structlog
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import Markers, file_handlers, floor, purging, removal, trash, walk
+from garbagetruck.cluster.handlers.file import Markers, fence, file_handlers, floor, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file.entries import TrashError, root_trash
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
-from tests.integration.cleanup.calls import CLUSTER_ID, call_of, clean, file_handler, names_in
+from tests.integration.cleanup.calls import CLUSTER_ID, call_of, clean, descriptors_in, file_handler, names_in
 from tests.integration.cleanup.mounting import Mounts
 from tests.programs import program
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
@@ -181,6 +181,15 @@ async def test_a_lock_that_was_copied_with_holes_gets_its_blocks_again(tmp_path)
         assert lock.stat().st_blocks * 512 >= size
 
 
+async def test_an_idle_handler_lets_go_of_its_volume(tmp_path, monkeypatch):
+    monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
+    monkeypatch.setattr(fence, "IDLE_S_MAX", 0)
+    async with file_handler(tmp_path, **FLOOR) as leader:
+        await clean(leader, "42", token=200)
+        await eventually(lambda: not descriptors_in(tmp_path))
+        assert "overtaken" in (await clean(leader, "42", token=100)).error
+
+
 async def test_an_owner_that_the_storage_assigns_is_known_without_room(tmp_path, monkeypatch):
     await throw_away(tmp_path, "42")
     monkeypatch.setattr(os, "geteuid", lambda: NODE)
@@ -252,7 +261,7 @@ MAKE = {
     "xfs": ("300M", "-q"),
     "btrfs": ("120M", "-q"),
 }
-DISKS = ["tmpfs", *(pytest.param(each, marks=pytest.mark.long) for each in MAKE)]
+DISKS = ["tmpfs", "quota", *(pytest.param(each, marks=pytest.mark.long) for each in MAKE)]
 
 
 @pytest.fixture
@@ -266,6 +275,8 @@ def small(request):
         root.parent.chmod(0o755)
         if request.param == "tmpfs":
             mounts.memory(root, "size=4m,nr_inodes=200")
+        elif request.param == "quota":
+            mounts.memory(root, "size=16m,usrquota,usrquota_block_hardlimit=4m,usrquota_inode_hardlimit=200")
         else:
             size, *options = MAKE[request.param]
             subprocess.run(["truncate", "-s", size, image], check=True)
@@ -290,7 +301,7 @@ def burst(root):
         try:
             descriptor = os.open(root / name, os.O_WRONLY | os.O_CREAT, 0o600)
         except OSError as error:
-            assert error.errno == errno.ENOSPC  # noqa: PT017
+            assert error.errno in walk.NO_ROOM  # noqa: PT017
             return names
         names.append(name)
         with walk.closing(descriptor):
