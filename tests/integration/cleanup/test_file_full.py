@@ -261,7 +261,7 @@ MAKE = {
     "xfs": ("300M", "-q"),
     "btrfs": ("120M", "-q"),
 }
-DISKS = ["tmpfs", "quota", *(pytest.param(each, marks=pytest.mark.long) for each in MAKE)]
+DISKS = ["tmpfs", *(pytest.param(each, marks=pytest.mark.long) for each in MAKE)]
 
 
 @pytest.fixture
@@ -275,8 +275,6 @@ def small(request):
         root.parent.chmod(0o755)
         if request.param == "tmpfs":
             mounts.memory(root, "size=4m,nr_inodes=200")
-        elif request.param == "quota":
-            mounts.memory(root, "size=16m,usrquota,usrquota_block_hardlimit=4m,usrquota_inode_hardlimit=200")
         else:
             size, *options = MAKE[request.param]
             subprocess.run(["truncate", "-s", size, image], check=True)

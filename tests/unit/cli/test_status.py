@@ -115,6 +115,12 @@ async def test_one_voter_is_healthy_but_tolerates_nothing(api, monkeypatch):
 # -- Space, bytes and the clock ----------------------------------------------------------------------------------------
 
 
+async def test_early_purges_of_all_nodes_are_told(api):
+    report(api, "n1", spaces=(replace(ROOT, purged_early=2, purged_early_wall_ms=1_700_000_000_000),))
+    report(api, "n2", spaces=(replace(ROOT, purged_early=1, purged_early_wall_ms=1_800_000_000_000),))
+    assert "3 things purged early for lack of space (last at 2027-01-1" in await output_of(api, "status")
+
+
 async def test_a_shared_store_is_shown_once(api):
     shared = replace(ROOT, floor_bytes=5 * MIB, trash_entries=3, trash_bytes=2 * MIB, purges_failed=1)
     report(api, "n1", spaces=(shared,))

@@ -82,3 +82,13 @@ def test_trash_report_is_refused_at_level_7():
     log = MachineDriver().begin(level=7)
     orphan(log, FILE)
     refused(clean(log, UNTIL_MS), Reason.FEATURE_NOT_ENABLED)
+
+
+@pytest.mark.parametrize(("level", "told"), [(9, ""), (10, "the trash had no room")])
+def test_i13_story_and_history_say_why_a_thing_is_in_no_trash(level, told):
+    log = MachineDriver().begin(level=level)
+    orphan(log, FILE)
+    (ending,) = log.write(log.reporting(log.claim().token, error="the trash had no room")).endings
+    assert (ending.reason, ending.trash_until_ms) == (told, 0)
+    assert story(log).summary.startswith(f"deleted {FILE.target}")
+    assert story(log).history[-1].detail.endswith(told or "n1")
