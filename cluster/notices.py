@@ -30,7 +30,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.queries import Queries
+from garbagetruck.cluster.machine.queries import NamespaceUsage, Queries
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
 LIST = "garbagetruck cleanup list"
@@ -352,16 +352,7 @@ def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 def _unfinished(machine: Queries) -> Iterator[Notice]:
     for name in (each.name for each in machine.namespaces()):
         usage = machine.usage(name)
-        if number := usage.refused_holds:
-            text = (
-                f"namespace {name} keeps {counted(number, 'resource')} whose holders were refused; remove the hold "
-                f"{REFUSED_HOLD} once the holders have their leases back; a resource with the hold "
-                f"{KEEP_REFUSED_HOLD} was meant to be permanent"
-            )
-            look, go_on = (
-                f"garbagetruck resource {verb} -n {name} --hold {REFUSED_HOLD}" for verb in ("list", "unhold")
-            )
-            yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
+        yield from _refused(machine, name, usage)
         if number := usage.contains_kept:
             text = (
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
@@ -377,6 +368,28 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
             text += f", to {summary.postponed_long} of them for more than {format_remaining(LONG_MS)}"
         look = f"{LIST} -A --outcome not_yet"
         yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", look, severity=Severity.INFO)
+
+
+def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
+    def command(verb: str, hold_id: str) -> str:
+        return f"garbagetruck resource {verb} -n {name} --hold {hold_id}"
+
+    if number := usage.refused_holds - usage.refused_keeps:
+        text = (
+            f"namespace {name} keeps {counted(number, 'resource')} whose holders were refused; remove the hold "
+            f"{REFUSED_HOLD} once the holders have their leases back"
+        )
+        if machine.was_restored_recently:
+            text += "; a holder whose ticket the restore has lost gets none back, so wait until it has finished"
+        look, go_on = command("list", REFUSED_HOLD), command("unhold", REFUSED_HOLD)
+        yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
+    if number := usage.refused_keeps:
+        text = (
+            f"namespace {name} has {counted(number, 'resource')} with the hold {KEEP_REFUSED_HOLD}, meant to be "
+            f"permanent; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing --keep-resource "
+            "-- true`, which removes the hold"
+        )
+        yield Notice(Wait.HOLDER_REFUSED, text, command("list", KEEP_REFUSED_HOLD), namespace=name)
 
 
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:

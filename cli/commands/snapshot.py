@@ -552,7 +552,7 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
     first = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set, " if has_tls else ""
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
-    wait = "after the waits that status shows" if wait_ms is None else f"up to {format_remaining(wait_ms)} later"
+    wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
     if restored["later_entries"]:
         serve += (

@@ -38,6 +38,11 @@ def of_ended(state: State, ended: EndedLease) -> LeaseKind | None:
     return None if kind is TIMER and ended.kind is None else kind
 
 
+def if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> LeaseKind:
+    """The kind of a lease that has none on record, supposing that it was renewed."""
+    return of_older_lease(holder, ttl_ms, is_promised=is_promised, was_renewed=True)
+
+
 def is_unrenewed(state: State, lease: Lease) -> bool:
     """Whether it was neither renewed nor promised. Older levels recorded that only for its holder."""
     if lease.renewal:

@@ -107,11 +107,11 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, "", refusal.cause))
     for lease, hold_id in _to_hold_now(state, refusal):
         _hold(state, lease, hold_id, why)
-    for resource, holder in _unheld_orphans(state, refusal):
-        _place(state, resource, REFUSED_HOLD, why, holder)
     for awaited in _unheld_losses(state, refusal):
         state.awaited_holds.keep((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
         place_awaited(state, (awaited.namespace, awaited.name))
+    for resource, holder in _unheld_orphans(state, refusal):
+        _place(state, resource, REFUSED_HOLD, why, holder)
     return Acknowledged()
 
 

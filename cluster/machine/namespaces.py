@@ -110,7 +110,13 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
         table.discard(name)
     for key in [each for each in state.removed if each[0] == name]:
         state.removed.pop(key)
-    for counts in (state.resource_totals, state.refused_holds, state.blocked.counts, state.unkeepings.counts):
+    for counts in (
+        state.resource_totals,
+        state.refused_holds,
+        state.refused_keeps,
+        state.blocked.counts,
+        state.unkeepings.counts,
+    ):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)

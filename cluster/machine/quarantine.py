@@ -13,8 +13,9 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import HEARTBEAT, LeaseKind, of_older_lease
+from garbagetruck.base.kinds import HEARTBEAT, LeaseKind
 from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.machine import kinds
 from garbagetruck.cluster.machine.model import Claim, EndedLease, Lease, NamespaceWait, Quarantine, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession, Operation, RenewLeases
 from garbagetruck.cluster.machine.state import State
@@ -113,15 +114,15 @@ def ttls_in(state: State) -> Iterator[Ttl]:
     recent = (each for each in state.ended_leases.values() if each.ended_ms + each.ttl_ms >= state.clock_ms)
     leases: Iterable[Lease | EndedLease] = chain(state.leases.values(), recent)
     for each in leases:
-        yield _ttl(each, each.kind or _at_most(each.holder, each.ttl_ms, is_promised=bool(each.session_id)))
+        yield _ttl(each, each.kind or kinds.if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id)))
 
 
 def ttls_asked(operations: Iterable[Operation]) -> Iterator[Ttl]:
     for each in operations:
         if isinstance(each, AcquireLease):
-            yield _ttl(each, _at_most(each.holder, each.ttl_ms, is_promised=each.renewed))
+            yield _ttl(each, kinds.if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed))
         elif isinstance(each, RenewLeases):
-            yield _ttl(each, _at_most("", each.ttl_ms, is_promised=False))
+            yield _ttl(each, kinds.if_renewed("", each.ttl_ms, is_promised=False))
         elif isinstance(each, OpenSession):
             yield CLUSTER, each.ttl_ms
 
@@ -136,11 +137,6 @@ def longest(ttls: Iterable[Ttl]) -> dict[str, int]:
 
 def longest_ms(waits: dict[str, int]) -> int:
     return max(waits.values(), default=0)
-
-
-def _at_most(holder: str, ttl_ms: int, *, is_promised: bool) -> LeaseKind:
-    """The kind of a lease that has none on record, if it was renewed. That makes more namespaces wait."""
-    return of_older_lease(holder, ttl_ms, is_promised=is_promised, was_renewed=True)
 
 
 def _ttl(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:

@@ -108,6 +108,8 @@ class NamespaceUsage:
     claimed: int
     dead_letters: int
     brake_missing_holders: int
+    refused_keeps: int = 0
+    """The part of the next whose keep was refused."""
     refused_holds: int = 0
     """Resources without a lease that are held because their holder was refused."""
     keeps: int = 0
@@ -857,6 +859,7 @@ class Queries:
             dead_letters=count.get((name, ResourceState.DEAD_LETTER), 0),
             brake_missing_holders=len(state.brake_missing.get(name, ())),
             refused_holds=state.refused_holds[name],
+            refused_keeps=state.refused_keeps[name],
             keeps=state.keeps.counts[name],
             contains_kept=state.blocked.counts[name],
         )

@@ -39,6 +39,7 @@ from garbagetruck.cluster.machine.model import (
     DEAD_LETTER,
     DUE,
     HISTORY_MIB_DEFAULT,
+    KEEP_REFUSED_HOLD,
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
@@ -401,6 +402,8 @@ class State:
         self.generations: SortedSets[tuple[str, ResourceState], int] = SortedSets()
         """By namespace and state."""
         self.held_orphans = 0
+        self.refused_keeps: Counter[str] = Counter()
+        """The part of the next whose keep was refused."""
         self.refused_holds: Counter[str] = Counter()
         """Namespace -> how many resources without a lease have one of the `REFUSAL_HOLDS`."""
         self.resource_totals: dict[str, int] = defaultdict(int)
@@ -664,6 +667,9 @@ class State:
         if not resource.leases:
             self.held_orphans += change
             self.refused_holds[resource.namespace] += change * any(each.id in REFUSAL_HOLDS for each in resource.holds)
+            self.refused_keeps[resource.namespace] += change * any(
+                each.id == KEEP_REFUSED_HOLD for each in resource.holds
+            )
 
     def _unready(self, resource: Resource) -> None:
         if resource.holds:

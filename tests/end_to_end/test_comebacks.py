@@ -395,6 +395,18 @@ async def test_i14_i15_session_repeats_a_release_that_the_backup_lacks(cluster, 
 
 
 @pytest.mark.parametrize("holder", ["python", "node"], indirect=True)
+async def test_i14_keep_that_was_lost_with_its_lease_is_repeated_by_target(cluster, holder):
+    cluster.log.lease("a", "sender", GRACE_MS, cleanup=file("a"))
+    backup = cluster.backup()
+    await begin(holder, cluster)
+    await holder.complete()
+    await eventually(lambda: not cluster.leases())
+    cluster.restore(backup)
+    assert not cluster.machine.is_kept("file:/a")
+    await eventually(lambda: cluster.machine.is_kept("file:/a"))
+
+
+@pytest.mark.parametrize("holder", ["python", "node"], indirect=True)
 async def test_i15_session_releases_a_leaked_lease_again_after_a_restore(cluster, holder):
     await begin(holder, cluster)
     cluster.lose_answers.append(AcquireLease)

@@ -13,7 +13,7 @@ from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.sources import (
     Point,
     find_base_snapshot,
-    longest_ttl_behind,
+    longest_ttls_behind,
     plan,
     read,
     without_collector,
@@ -176,7 +176,7 @@ async def test_i1_i9_restore_covers_later_incarnation_ttl() -> None:
     found = await plan(storage, former, Point(wall_ms=7))
     source = await read(storage, found, Point(wall_ms=7), location="", skips={}, level=LEVEL_NEWEST)
     assert (source.incarnation, source.last_index) == (1, 5)
-    assert await longest_ttl_behind(storage, found, source) == 3_600_000
+    assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i1_i9_restore_covers_ttl_in_later_snapshot() -> None:
@@ -193,7 +193,7 @@ async def test_i1_i9_restore_covers_ttl_in_later_snapshot() -> None:
     former = (await storage.incarnations.reserved())[:1]
     found = await plan(storage, former, Point())
     source = await read(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
-    assert await longest_ttl_behind(storage, found, source) == 3_600_000
+    assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
@@ -211,7 +211,7 @@ async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
     entries[3] = entries[3][0], b"12345678"
     found = await plan(storage, await storage.incarnations.reserved(), Point(index=2))
     source = await read(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
-    assert await longest_ttl_behind(storage, found, source) == 3_600_000
+    assert await longest_ttls_behind(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i9_live_cluster_is_detected_during_long_read(
@@ -240,3 +240,16 @@ async def test_i9_live_cluster_is_detected_during_long_read(
     monkeypatch.setattr(storage.snapshots, "read", read_for_long)
     with pytest.raises(StillWriting):
         await restore.find_base_while_watching(storage, found, LEVEL_NEWEST, 0)
+
+
+async def test_i9_left_out_ticket_counts_for_its_own_namespace() -> None:
+    storage = MemoryStorage(Vault(), "c")
+    await storage.incarnations.reserve(FIRST, by="a test")
+    await store(storage, "s", 1)
+    await storage.archive.begin_span(writer := Writer(FIRST, 1), 1)
+    ticket = AcquireLease(0, "uploads", "", "l" * 26, "file", "garbagetruck/ticket", 604_800_000)
+    payloads = b"", b"", encode_batch(Batch(1, 1, 0, "n1", 1, (ticket,)))
+    await storage.archive.append(writer, [ArchivedEntry(n, 1, each, 7) for n, each in enumerate(payloads, start=1)])
+    found = await plan(storage, await storage.incarnations.reserved(), Point(index=2))
+    source = await read(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
+    assert await longest_ttls_behind(storage, found, source) == {"uploads": 604_800_000}

@@ -1,0 +1,53 @@
+"""What `status` and `cleanup resume` say after a restore, and the commands that they print."""
+
+import asyncio
+import re
+
+import pytest
+
+from garbagetruck.cluster.machine.model import Succession
+from garbagetruck.cluster.machine.operations import NoteRefusal
+from garbagetruck.cluster.machine.restoring import begin_incarnation
+from tests.cluster_fixtures.command_line import GARBAGETRUCK
+from tests.support.integrity import state_of
+from tests.unit.cli.running import as_printed, fields, output_of
+
+
+@pytest.fixture
+async def restored(api):
+    """The backup has a timer of a week, and the orphan `old`."""
+    await output_of(api, "lease acquire timer --ttl 7d")
+    lease = await fields(api, "lease acquire old --ttl 1s --cleanup file:path=old")
+    await output_of(api, f"lease release {lease['id']}")
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 5_000)
+    state = state_of(api.gateway.machine)
+    begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
+    return api
+
+
+async def test_i9_resume_says_what_waits_and_status_how_to_end_that(restored):
+    said = await output_of(restored, "cleanup resume -A --yes")
+    assert re.search(r"except:\n- cleanups in namespace default, except those of new .* ends by itself in [67]d", said)
+    (command,) = re.findall(r"go on: (.*--end-wait.*)", await output_of(restored, "status"))
+    preview = await as_printed(command.replace(" --yes", ""), exits=2)
+    assert preview.stderr.startswith("old\n1 thing due now")
+    assert not restored.gateway.machine.ready(1)
+    assert "except" not in (await as_printed(f"{command} --yes")).output
+    assert [each.name for each in restored.gateway.machine.ready(1)] == ["old"]
+
+
+@pytest.mark.parametrize("flag", ["-A", "--release-brake"])
+async def test_end_of_wait_goes_alone(restored, flag):
+    assert "goes with one namespace" in await output_of(restored, f"cleanup resume --end-wait --yes {flag}", 2)
+
+
+async def test_status_tells_how_to_keep_what_was_meant_to_stay(restored, monkeypatch):
+    restored.gateway.apply(NoteRefusal(restored.gateway.clock_ms, "default", "", keep=True, lost=("old",)))
+    said = await output_of(restored, "status")
+    assert "holder-refused" not in said
+    (command,) = re.findall(r"keep each with `(.*?)`", said)
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", f"127.0.0.1:{restored.port}")
+    process = await asyncio.create_subprocess_exec(*GARBAGETRUCK, *command.replace("NAME", "old").split()[1:])
+    assert await process.wait() == 0
+    assert restored.gateway.machine.is_kept("file:/old")
+    assert "keep-refused" not in await output_of(restored, "status")
