@@ -2,16 +2,13 @@
 
 import re
 import shutil
-import tempfile
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from garbagetruck.storage.embedded.server import EmbeddedPostgres
-from tests import programs
-from tests.contract.storage.certificates import tls_options
-from tests.deploy.files import run, session_program, unit
+from tests.deploy.database import database
+from tests.deploy.files import session_program, unit
 from tests.deploy.holders import changed_grace, grace_ms, load, replacing, voters
 from tests.deploy.stand_ins import Compose, Systemd
 from tests.support.waiting import until
@@ -22,27 +19,8 @@ RECOVERY, MEMBERS = "docs/operations/disaster-recovery.md", "docs/operations/mem
 
 
 @pytest.fixture
-def database():
-    """PostgreSQL with TLS, and the database and owner that the page asks for. Yields its address and authority."""
-    binaries = programs.postgres()
-    with tempfile.TemporaryDirectory(prefix="garbagetruck-postgres-") as name:
-        folder = Path(name)
-        folder.chmod(0o711)
-        server = EmbeddedPostgres(folder / "server", binaries, durable=False, options=tls_options(folder / "tls"))
-        server.start()
-        try:
-            role, owned = "ROLE truck LOGIN PASSWORD 'w0rd'", "DATABASE garbagetruck OWNER truck"
-            psql = (binaries.folder / "psql", server.dsn, "-vON_ERROR_STOP=1", f"-cCREATE {role}", f"-cCREATE {owned}")
-            run(*psql, env={"PGPASSWORD": server.password_file.read_text().strip()})
-            yield f"truck@127.0.0.1:{server.port}", folder / "tls/ca.pem"  # `garbagetruck` is its superuser
-        finally:
-            server.stop()
-
-
-@pytest.fixture
-def machines(tmp_path, database):
-    address, authority = database
-    with closing(Systemd(tmp_path, address)) as site:
+def machines(tmp_path):
+    with database() as (address, authority), closing(Systemd(tmp_path, f"truck@{address}")) as site:
         site.prepare(*site.founders)
         site.follow("Make certificates, tokens and the configuration")
         site.follow("Found the cluster, once")

@@ -15,9 +15,9 @@ class Relay(ThreadingTCPServer):
     """`with` runs it. Its `state` is "open", "reset" (connections are reset), or "dropped" (they pass nothing on)."""
 
     def __init__(self, target):
-        super().__init__(("127.0.0.1", 0), _Connection)
         host, _, port = target.partition(":")
-        self.target, self.address = (host, int(port)), f"127.0.0.1:{self.server_address[1]}"
+        super().__init__((host, 0), _Connection)  # the target's certificate names this address
+        self.target, self.address = (host, int(port)), f"{host}:{self.server_address[1]}"
         self.state = "open"
 
     def __enter__(self):

@@ -1,0 +1,101 @@
+"""The production page's cluster, on plain processes. Its root is a small ext4 disk, and its database can be cut off."""
+
+import json
+import os
+import re
+import shutil
+import ssl
+from contextlib import ExitStack, closing, contextmanager
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.cluster_fixtures.local import STEADY
+from tests.deploy.database import database
+from tests.deploy.files import run
+from tests.deploy.stand_ins import Systemd
+from tests.hosts.relay import Relay
+from tests.integration.cleanup.mounting import Mounts
+from tests.programs import program
+from tests.support.waiting import until
+
+GRACE_S = 10
+NAMESPACES = {"python": "default", "node": "default", "render": "render"}
+"""Of each service. Its grant allows only its own folder, so it needs a ticket for a thing of another."""
+GRANT = """cat >> grants.toml <<EOF
+
+[{name}]
+role = "client"
+proofs = ["$(garbagetruck access token --save {name}.token)"]
+namespaces = ["{namespace}"]
+resources = ["{name}/"]
+cleanups = ["file:/srv/uploads/{name}/"]
+EOF"""
+
+
+class Production(Systemd):
+    def __init__(self, folder, to_database):
+        super().__init__(folder, f"truck@{to_database.address}")
+        self.to_database = to_database
+
+    def launch(self, node, arguments, variables):
+        return super().launch(node, arguments, variables | STEADY)
+
+    def ask(self, command):
+        return json.loads(self.type(f"garbagetruck {command} -o json 2> /dev/null"))
+
+    def status(self):
+        print(text := self.type("garbagetruck status || [ $? = 1 ]"))
+        return text
+
+    def scrape(self, node):
+        trust = HTTPSHandler(context=ssl.create_default_context(cafile=self.desk / "tls/api-ca.pem"))
+        url = f"https://{self.address(node)}:7201/metrics"
+        with build_opener(ProxyHandler({}), trust).open(url, timeout=30) as answer:
+            return [
+                each for family in text_string_to_metric_families(answer.read().decode()) for each in family.samples
+            ]
+
+    def highest(self, metric):
+        return max(each.value for node in self.founders for each in self.scrape(node) if each.name == metric)
+
+    def committed(self):
+        return self.highest("garbagetruck_server_proposals_committed_total")
+
+    def until_archived(self):
+        index = self.committed()
+        until(lambda: self.highest("garbagetruck_snapshot_archived_index") >= index, period_s=0.5)
+
+
+def printed_command(text, word):
+    """The command with this word that the product has printed."""
+    commands = [each.strip() for each in re.findall(r"garbagetruck [^`\n]*", text) if word in each]
+    assert commands, f"no command with {word!r} is in:\n{text}"
+    return commands[0]
+
+
+@contextmanager
+def production(folder):
+    if os.geteuid() != 0:
+        pytest.skip("only root may mount a disk, and name a host")
+    with ExitStack() as stack:
+        address, authority = stack.enter_context(database())
+        mounts = Mounts(folder)
+        stack.callback(mounts.take_down)
+        site = stack.enter_context(closing(Production(folder, stack.enter_context(Relay(address)))))
+        run(program("mkfs.ext4"), "-b4096", "-N2000", "-m0", folder / "disk", "64M")
+        mounts._mount("-o", "loop", str(folder / "disk"), str(site.uploads))
+        site.prepare(*site.founders)
+        site.follow("Make certificates, tokens and the configuration")
+        for name, namespace in NAMESPACES.items():
+            site.type(GRANT.format(name=name, namespace=namespace))
+            (site.uploads / name).mkdir()
+        (site.desk / "secrets/db.password").write_text("w0rd\n")
+        shutil.copy(authority, site.desk / "secrets/db.pem")
+        site.follow("Back up", part=slice(1, 2))  # before the founding, which saves a restart
+        site.follow("Found the cluster, once")
+        for namespace in set(NAMESPACES.values()):
+            site.type(f"garbagetruck namespace set {namespace} --grace-min {GRACE_S}s")
+        site.follow("Back up", part=slice(2, None))
+        yield site

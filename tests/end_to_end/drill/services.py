@@ -1,0 +1,154 @@
+"""Starts the services on hosts of their own, and plays their customers and their queue."""
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.end_to_end.drill.production import NAMESPACES
+from tests.programs import program
+from tests.support.waiting import until
+
+PATIENCE_S = 120
+_numbers = itertools.count()
+
+
+class Block:
+    """One `with` block in a service, as its journal shows it."""
+
+    def __init__(self, service, name):
+        self._service, self.name = service, name
+
+    @property
+    def events(self):
+        return self._service.checker.events(self.name)
+
+    @property
+    def path(self):
+        return Path(self.until("entered")["path"])
+
+    @property
+    def ticket(self):
+        return self.until("handed_over")["ticket"]
+
+    def outcome(self):
+        """The name of the error with which it ends, or None."""
+        return until(lambda: self.events.get("ended"), PATIENCE_S).get("error")
+
+    def until(self, event):
+        until(lambda: self.events.keys() & {event, "ended"}, PATIENCE_S)
+        assert event in self.events, f"{self.name} ended too early: {self.events}"
+        return self.events[event]
+
+    def go_on(self):
+        self.until("waiting")
+        self._service.order(block=self.name)
+
+    def finish(self):
+        self.go_on()
+        assert self.outcome() is None, self.events
+
+
+class Service:
+    """One process on a host with a new name. `with` runs it."""
+
+    def __init__(self, site, checker, node_project, grant, language, endpoints=None):
+        self.host, self.checker, self._blocks = f"{grant}-{next(_numbers)}", checker, []
+        self._journal, self._lock = site.folder / f"{self.host}.journal", threading.Lock()
+        self._variables = {
+            "PATH": os.environ["PATH"],
+            "NODE_PATH": node_project / "node_modules",
+            "GARBAGETRUCK_ENDPOINTS": endpoints or site.endpoints,
+            "GARBAGETRUCK_TLS_AUTHORITY": site.desk / "tls/api-ca.pem",
+            "GARBAGETRUCK_TOKEN_FILE": site.desk / f"{grant}.token",
+            "GARBAGETRUCK_NAMESPACE": NAMESPACES[grant],
+            "GARBAGETRUCK_DIR": site.uploads / grant,
+        }
+        interpreter, file = (program("node"), "service.js") if language == "node" else (sys.executable, "service.py")
+        self._command = [program("unshare"), "--uts", "sh", "-c", f'hostname {self.host} && exec "$@"', "sh"]
+        self._command += [interpreter, Path(__file__).with_name(file)]
+
+    def __enter__(self):
+        with self._journal.open("w") as journal:
+            self._process = subprocess.Popen(self._command, env=self._variables, stdin=subprocess.PIPE, stdout=journal)
+        self.checker.follow(self._journal)
+        return self
+
+    def __exit__(self, *_):
+        self.kill()
+
+    @property
+    def is_running(self):
+        return self._process.poll() is None
+
+    def kill(self):
+        self.checker.excuse(blocks=self._blocks)
+        with self._process:
+            self._process.kill()
+
+    def order(self, **order):
+        with self._lock:
+            self._process.stdin.write(f"{json.dumps(order)}\n".encode())
+            self._process.stdin.flush()
+
+    def open(self, call, *steps, **ticket):
+        self._blocks.append(name := f"{self.host}-{call}-{next(_numbers)}")
+        self.order(block=name, call=call, steps=steps, **ticket)
+        return Block(self, name)
+
+    def upload(self):
+        return self.open("temp_file", "write", "hand_over")
+
+    def take_over(self, upload, *steps):
+        return self.open("take_over", *steps, ticket=upload.ticket)
+
+
+class Customers:
+    """Each turn, one service passes an upload to the other, which keeps some. Nobody retries a call that fails."""
+
+    def __init__(self, sender, receiver):
+        self._sender, self._receiver, self._uploads = sender, receiver, []
+        self._jobs = itertools.cycle([["keep"], [], ["keep_as"], []])
+
+    def turn(self):
+        ended = [each for each in self._uploads if "ended" in each.events]
+        for upload in ended:
+            if "handed_over" in upload.events:
+                self._receiver.take_over(upload, *next(self._jobs))
+        self._uploads = [each for each in self._uploads if each not in ended] or [self._sender.upload()]
+
+
+@contextmanager
+def repeating(period_s, *actions):
+    """Repeat the actions on a thread. Their failure is raised at the end."""
+    done = threading.Event()
+
+    def repeat():
+        while not done.wait(period_s):
+            for action in actions:
+                action()
+
+    with ThreadPoolExecutor(1) as pool:
+        repeated = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        repeated.result()
+
+
+@contextmanager
+def traffic(pairs):
+    """Uploads pass both ways, and each service is in the middle of a `take_over`, which it keeps at the end."""
+    long_jobs = [receiver.take_over(sender.upload(), "wait", "keep") for sender, receiver in pairs]
+    for each in long_jobs:
+        each.until("waiting")
+    with repeating(2, *(Customers(*pair).turn for pair in pairs)):
+        yield
+    for each in long_jobs:
+        each.finish()

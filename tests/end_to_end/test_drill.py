@@ -1,0 +1,282 @@
+"""The bad days of one production cluster, while services in Python and Node.js pass uploads by tickets of seven days.
+
+The acts share the cluster, and each can run alone. The operator types what the manual or the product prints. After each
+act, the checker must have missed nothing that was kept, in use, or under an open ticket (I1, I9, I12, I14).
+"""
+
+import os
+import re
+import time
+from contextlib import ExitStack
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from tests.end_to_end.drill.alerts import no_critical_alert
+from tests.end_to_end.drill.checker import Checker
+from tests.end_to_end.drill.production import GRACE_S, printed_command, production
+from tests.end_to_end.drill.services import Service, repeating, traffic
+from tests.hosts.relay import Relay
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+RECOVERY = "docs/operations/disaster-recovery.md"
+LOST_S = 5
+PODS = ("python", "node", "python", "node", "python")
+"""Enough for the fleet's brake, too."""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with production(tmp_path_factory.mktemp("drill")) as site:
+        yield site
+
+
+@pytest.fixture(scope="module")
+def checker():
+    return Checker()
+
+
+@pytest.fixture(scope="module")
+def service(site, checker, node_project):
+    return partial(Service, site, checker, node_project)
+
+
+@pytest.fixture(scope="module")
+def pairs(service):
+    """Sender and receiver, both ways round."""
+    with service("python", "python") as python, service("node", "node") as node:
+        yield (python, node), (node, python)
+
+
+@pytest.fixture(autouse=True)
+def _judged(checker, pairs):
+    checker.faults.clear()
+    with repeating(1, checker.check), traffic(pairs):
+        yield
+    checker.check()
+    assert checker.faults == set()
+
+
+def until_gone(paths, within_s, what):
+    began_s = time.monotonic()
+    until(lambda: not any(each.exists() for each in paths), within_s, period_s=0.5)
+    print(f"MEASURED: {what} went after {time.monotonic() - began_s:.0f} s")
+
+
+def finished_uploads(pairs):
+    """The paths of uploads that have just passed both ways, and that nobody needs now."""
+    jobs = [receiver.take_over(sender.upload()) for sender, receiver in pairs]
+    assert [each.outcome() for each in jobs] == [None, None]
+    return [each.path for each in jobs]
+
+
+# -- Every disk is lost ------------------------------------------------------------------------------------------------
+
+
+def write_before_the_cut(sender, receiver):
+    """What the backup has: three tickets, and two things that get theirs later."""
+    known = SimpleNamespace(to_keep=sender.upload(), to_copy=sender.upload(), queued=sender.upload())
+    known.to_use, known.to_queue = (sender.open("temp_file", "write", "wait", "hand_over") for _ in range(2))
+    known.report = sender.open("lease", "write", "wait")
+    known.result = sender.open("temp_file", "write", "wait", "keep_as")
+    known.dropped = sender.open("temp_file", "write", "wait")
+    for each in vars(known).values():
+        until(lambda each=each: each.events.keys() & {"waiting", "ended"})
+    return known
+
+
+def write_after_the_cut(sender, receiver, known):
+    """What the backup lacks. Returns the consumers that run on, and the uploads whose lost tickets wait in a queue."""
+    for each in (known.to_use, known.to_queue, known.report, known.result, known.dropped):
+        each.finish()
+    short = [receiver.take_over(known.to_keep, "keep"), receiver.take_over(known.to_copy, "keep_as")]
+    short += [receiver.take_over(sender.upload(), "keep"), sender.open("lease", "write")]
+    running = [receiver.take_over(each, "wait", "keep") for each in (known.to_use, sender.upload())]
+    queued = [known.to_queue, sender.upload()]
+    assert {each.outcome() for each in short + queued} == {None}
+    assert all(each.until("waiting") for each in running)
+    return SimpleNamespace(running=running, queued=queued)
+
+
+def restore(site, lost_from):
+    """Follow the page up to its `resume`, and return when that was typed."""
+    site.prepare(*site.founders)
+    site.type("sh send n1")
+    print(report := site.follow("Every disk is gone", page=RECOVERY))
+    assert int(re.search(r"(?m)^from last index +(\d+)", report)[1]) <= lost_from, "the cut lost no write"
+    site.follow("After the restore", page=RECOVERY, part=slice(1))
+    incarnation, config = re.search(r"(?m)^incarnation +(\d+)", report)[1], site.desk / "cluster.toml"
+    config.write_text(config.read_text().replace("[cluster]\n", f"[cluster]\nincarnation = {incarnation}\n"))
+    for node in site.founders[1:]:
+        site.follow("After the restore", page=RECOVERY, part=slice(1, 4), n2=node)
+    resumed_s = time.monotonic()
+    print(site.follow("After the restore", page=RECOVERY, part=slice(4, 5)))
+    return resumed_s
+
+
+def end_tickets(site, checker, paths):
+    names = {path.name for path in paths}
+    for lease in site.ask("lease list --holder garbagetruck/ticket")["leases"]:
+        if lease["resource"].rpartition("/")[2] in names:
+            site.type(f"garbagetruck lease release {lease['id']}")
+
+
+def test_every_disk_is_lost(site, checker, pairs, subtests):
+    known = [write_before_the_cut(*pair) for pair in pairs]
+    safe_tickets = checker.tickets()
+    site.until_archived()
+    site.to_database.state, cut_s = "dropped", time.monotonic()
+    lost_from = site.committed()
+    lost = [write_after_the_cut(*pair, each) for pair, each in zip(pairs, known, strict=True)]
+    time.sleep(max(0, cut_s + LOST_S - time.monotonic()))
+    for node in site.founders:
+        site.kill(node)
+    print(f"MEASURED: the writes of {time.monotonic() - cut_s:.0f} s are lost")
+    checker.excuse(tickets=checker.tickets() - safe_tickets)
+    site.to_database.state = "open"
+
+    resumed_s = restore(site, lost_from)
+
+    with subtests.test("new things are cleaned within two minutes"):
+        until_gone(finished_uploads(pairs), resumed_s + 120 - time.monotonic(), "new uploads")
+        print(f"MEASURED: that is {time.monotonic() - resumed_s:.0f} s after the resume")
+    with subtests.test("a lost ticket is not called gone"):
+        for (_, receiver), each in zip(pairs, lost, strict=True):
+            jobs = [receiver.take_over(upload) for upload in each.queued]
+            assert not {job.outcome() for job in jobs} & {"GONE", None}, [job.events for job in jobs]
+            print([job.events for job in jobs])
+    with subtests.test("status says what waits, and until when"):
+        assert all(each.dropped.path.exists() for each in known), "a lost ticket could still protect these"
+        assert re.search(r"restore.*\bdefault\b.*\b(6d|7d)|\bdefault\b.*restore.*\b(6d|7d)", site.status())
+    with subtests.test("the operator ends the wait"):
+        end_tickets(site, checker, [block.path for each in known for block in (each.to_keep, each.to_copy)])
+        print(site.type(printed_command(site.status(), "cleanup preview")))
+        print(site.type(printed_command(site.status(), "--end-wait") + " --yes"))
+        unneeded = [block.path for each in known for block in (each.dropped, each.to_copy)]
+        until_gone(unneeded, 120, "what had waited")
+        until_gone(finished_uploads(pairs), 120, "later uploads")  # so a whole grace has passed for all else
+    for (_, receiver), old, new in zip(pairs, known, lost, strict=True):
+        assert receiver.take_over(old.queued, "keep").outcome() is None
+        for each in new.running:
+            each.go_on()
+            each.outcome()
+            print(each.events)
+
+
+# -- All pods of a service are replaced --------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def start_pods(service):
+    """Starts five pods under new names, and returns each with a block that is at work."""
+    with ExitStack() as stack:
+
+        def start(endpoints=None):
+            pods = [stack.enter_context(service("render", language, endpoints)) for language in PODS]
+            blocks = [pod.open("temp_file", "write", "wait") for pod in pods]
+            assert all(each.until("waiting") for each in blocks)
+            started.extend(zip(pods, blocks, strict=True))
+            return pods, blocks
+
+        started = []
+        yield start
+        for pod, block in started:  # or their end would look like the next act's loss
+            if pod.is_running:
+                block.finish()
+
+
+def is_braked(site):
+    return site.ask("namespace get render")["brake_state"]["engaged"]
+
+
+def test_killed_pods_are_replaced(site, start_pods, subtests):
+    pods, blocks = start_pods()
+    with subtests.test("no critical alert"), no_critical_alert(site):
+        for pod in pods:
+            pod.kill()
+        killed_s = time.monotonic()
+        until(lambda: is_braked(site), period_s=1)
+        site.status()
+        start_pods()
+        with subtests.test("their things go within five minutes of their grace"):
+            until_gone([each.path for each in blocks], killed_s + GRACE_S + 300 - time.monotonic(), "their things")
+            print(f"MEASURED: that is {time.monotonic() - killed_s:.0f} s after the kill")
+    site.status()
+
+
+@pytest.mark.parametrize("replaced", ["at_once", "after_their_leases"])
+def test_cut_off_pods_are_replaced(site, checker, start_pods, replaced):
+    def have_expired():
+        return not {each["holder"].partition("@")[2] for each in site.ask("lease list -n render")["leases"]} & hosts
+
+    with ExitStack() as stack:
+        network = [stack.enter_context(Relay(each)) for each in site.endpoints.split(",")]
+        pods, blocks = start_pods(",".join(each.address for each in network))
+        hosts = {pod.host for pod in pods}
+        assert not have_expired()
+        for each in network:
+            each.state = "dropped"
+        if replaced == "after_their_leases":
+            until(have_expired, 120, period_s=2)
+        start_pods()
+        until(have_expired, 120, period_s=2)
+        end_s = time.monotonic() + GRACE_S + 180  # killed pods' things would be long gone
+        until(lambda: checker.faults or time.monotonic() > end_s, 300, period_s=1)
+        site.status()
+        assert checker.faults == set()
+
+        for each in network:
+            each.state = "open"
+        until(lambda: not is_braked(site), 120, period_s=2)
+        for pod, block in zip(pods, blocks, strict=True):
+            block.finish()
+            pod.kill()
+    until_gone([each.path for each in blocks], 180, "after their return and their work, their things")
+
+
+# -- A burst fills the root --------------------------------------------------------------------------------------------
+
+
+def free_share(root):
+    disk = os.statvfs(root)
+    return disk.f_bavail / disk.f_blocks, disk.f_favail / disk.f_files
+
+
+def test_burst_fills_the_root(site, pairs):
+    """The burst's blocks stay open until the disk is full, so that no grace ends early on a slow machine."""
+    (sender, _), _ = pairs
+    burst = []
+
+    def is_full():
+        more = [sender.open("temp_file", "wait") for _ in range(min(200, os.statvfs(site.uploads).f_favail))]
+        until(lambda: all(each.events.keys() & {"waiting", "ended"} for each in more))
+        burst.extend(each for each in more if "waiting" in each.events)
+        if not more:
+            fill(burst[0].path)
+        return free_share(site.uploads) == (0, 0) and not site.type(
+            "garbagetruck trash list --root /srv/uploads -o name 2> /dev/null"
+        )
+
+    until(is_full, 300, period_s=0)
+    print(f"MEASURED: {len(burst)} files fill the disk")
+    site.status()
+    for each in burst:
+        each.go_on()
+    try:
+        until_gone([each.path for each in burst], GRACE_S + 180, "the burst's files")
+        until(lambda: min(free_share(site.uploads)) > 0.04)
+    finally:
+        site.status()
+    until_gone(finished_uploads(pairs), 120, "later uploads")
+
+
+def fill(path):
+    with path.open("ab", buffering=0) as file:
+        try:
+            while file.write(bytes(4_096)):
+                pass
+        except OSError:
+            os.fsync(file)
