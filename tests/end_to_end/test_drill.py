@@ -9,7 +9,6 @@ import re
 import time
 from contextlib import ExitStack
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
@@ -60,10 +59,9 @@ def _judged(checker, pairs):
     assert checker.faults == set()
 
 
-def until_gone(paths, within_s, what):
-    began_s = time.monotonic()
-    until(lambda: not any(each.exists() for each in paths), within_s, period_s=0.5)
-    print(f"MEASURED: {what} went after {time.monotonic() - began_s:.0f} s")
+def until_gone(paths, since_s, within_s, what):
+    until(lambda: not any(each.exists() for each in paths), since_s + within_s - time.monotonic(), period_s=0.5)
+    print(f"MEASURED: {what}: gone in {time.monotonic() - since_s:.0f} s")
 
 
 def finished_uploads(pairs):
@@ -76,29 +74,44 @@ def finished_uploads(pairs):
 # -- Every disk is lost ------------------------------------------------------------------------------------------------
 
 
-def write_before_the_cut(sender, receiver):
-    """What the backup has: three tickets, and two things that get theirs later."""
-    known = SimpleNamespace(to_keep=sender.upload(), to_copy=sender.upload(), queued=sender.upload())
-    known.to_use, known.to_queue = (sender.open("temp_file", "write", "wait", "hand_over") for _ in range(2))
-    known.report = sender.open("lease", "write", "wait")
-    known.result = sender.open("temp_file", "write", "wait", "keep_as")
-    known.dropped = sender.open("temp_file", "write", "wait")
-    for each in vars(known).values():
-        until(lambda each=each: each.events.keys() & {"waiting", "ended"})
-    return known
+class Writes:
+    """One sender's and one receiver's work around the cut. The backup has what the constructor does."""
 
+    def __init__(self, sender, receiver):
+        self.sender, self.receiver = sender, receiver
+        self.known = {job: sender.upload() for job in ("keep", "keep_as", "run", "queue")}
+        self.late = {job: sender.open("temp_file", "write", "wait", "hand_over") for job in (*self.known, "own")}
+        self.dropped = sender.open("temp_file", "write", "wait")
+        self._open = [sender.open("lease", "write", "wait"), sender.open("temp_file", "write", "wait", "keep_as")]
+        self._open += [self.dropped, *self.late.values()]
+        assert all(each.until("waiting") for each in self._open)
+        assert {each.outcome() for each in self.known.values()} == {None}
 
-def write_after_the_cut(sender, receiver, known):
-    """What the backup lacks. Returns the consumers that run on, and the uploads whose lost tickets wait in a queue."""
-    for each in (known.to_use, known.to_queue, known.report, known.result, known.dropped):
-        each.finish()
-    short = [receiver.take_over(known.to_keep, "keep"), receiver.take_over(known.to_copy, "keep_as")]
-    short += [receiver.take_over(sender.upload(), "keep"), sender.open("lease", "write")]
-    running = [receiver.take_over(each, "wait", "keep") for each in (known.to_use, sender.upload())]
-    queued = [known.to_queue, sender.upload()]
-    assert {each.outcome() for each in short + queued} == {None}
-    assert all(each.until("waiting") for each in running)
-    return SimpleNamespace(running=running, queued=queued)
+    def lose(self):
+        """Each job gets a `known` ticket, a `late` one of a thing that the backup has, and one of a `new` thing."""
+        for each in self._open:
+            each.finish()
+        self.new = {job: self.sender.upload() for job in self.known}
+        self.tickets, take_over = (self.known, self.late, self.new), self.receiver.take_over
+        done = [take_over(each[job], job) for each in self.tickets for job in ("keep", "keep_as")]
+        done += [self.sender.open("lease", "write"), self.new["queue"]]
+        self.running = [take_over(each["run"], "wait", "keep") for each in self.tickets]
+        self.running.append(self.sender.take_over(self.late["own"], "wait", "keep"))  # its grant needs no ticket
+        assert {each.outcome() for each in done} == {None}
+        assert all(each.until("waiting") for each in self.running)
+
+    def replace_lost_tickets(self):
+        for upload in (self.late["queue"], self.new["queue"]):
+            assert self.receiver.take_over(upload).outcome() == "TICKET_LOST"
+            again = self.sender.open("use", "hand_over", path=str(upload.path))
+            assert self.receiver.take_over(again, "keep").outcome() is None
+
+    def finish(self):
+        """A consumer whose only right was a lost ticket cannot keep, and is told so."""
+        for each in self.running:
+            each.go_on()
+        assert [each.outcome() is None for each in self.running] == [True, False, False, True]
+        assert self.receiver.take_over(self.known["queue"], "keep").outcome() is None
 
 
 def restore(site, lost_from):
@@ -117,53 +130,52 @@ def restore(site, lost_from):
     return resumed_s
 
 
-def end_tickets(site, checker, paths):
-    names = {path.name for path in paths}
+def end_tickets(site, uploads):
+    names = {each.path.name for each in uploads}
     for lease in site.ask("lease list --holder garbagetruck/ticket")["leases"]:
         if lease["resource"].rpartition("/")[2] in names:
             site.type(f"garbagetruck lease release {lease['id']}")
 
 
 def test_every_disk_is_lost(site, checker, pairs, subtests):
-    known = [write_before_the_cut(*pair) for pair in pairs]
+    writes = [Writes(*pair) for pair in pairs]
     safe_tickets = checker.tickets()
     site.until_archived()
     site.to_database.state, cut_s = "dropped", time.monotonic()
     lost_from = site.committed()
-    lost = [write_after_the_cut(*pair, each) for pair, each in zip(pairs, known, strict=True)]
+    for each in writes:
+        each.lose()
     time.sleep(max(0, cut_s + LOST_S - time.monotonic()))
     for node in site.founders:
         site.kill(node)
     print(f"MEASURED: the writes of {time.monotonic() - cut_s:.0f} s are lost")
-    checker.excuse(tickets=checker.tickets() - safe_tickets)
     site.to_database.state = "open"
 
     resumed_s = restore(site, lost_from)
+    checker.excuse(tickets=checker.tickets() - safe_tickets)
 
     with subtests.test("new things are cleaned within two minutes"):
-        until_gone(finished_uploads(pairs), resumed_s + 120 - time.monotonic(), "new uploads")
-        print(f"MEASURED: that is {time.monotonic() - resumed_s:.0f} s after the resume")
-    with subtests.test("a lost ticket is not called gone"):
-        for (_, receiver), each in zip(pairs, lost, strict=True):
-            jobs = [receiver.take_over(upload) for upload in each.queued]
-            assert not {job.outcome() for job in jobs} & {"GONE", None}, [job.events for job in jobs]
-            print([job.events for job in jobs])
+        until_gone(finished_uploads(pairs), resumed_s, 120, "new uploads, after the resume")
+    with subtests.test("a lost ticket is not called gone, and its sender can replace it"):
+        for each in writes:
+            each.replace_lost_tickets()
     with subtests.test("status says what waits, and until when"):
-        assert all(each.dropped.path.exists() for each in known), "a lost ticket could still protect these"
-        assert re.search(r"restore.*\bdefault\b.*\b(6d|7d)|\bdefault\b.*restore.*\b(6d|7d)", site.status())
-    with subtests.test("the operator ends the wait"):
-        end_tickets(site, checker, [block.path for each in known for block in (each.to_keep, each.to_copy)])
-        print(site.type(printed_command(site.status(), "cleanup preview")))
-        print(site.type(printed_command(site.status(), "--end-wait") + " --yes"))
-        unneeded = [block.path for each in known for block in (each.dropped, each.to_copy)]
-        until_gone(unneeded, 120, "what had waited")
-        until_gone(finished_uploads(pairs), 120, "later uploads")  # so a whole grace has passed for all else
-    for (_, receiver), old, new in zip(pairs, known, lost, strict=True):
-        assert receiver.take_over(old.queued, "keep").outcome() is None
-        for each in new.running:
-            each.go_on()
-            each.outcome()
-            print(each.events)
+        assert all(each.dropped.path.exists() for each in writes), "a lost ticket could still protect these"
+        assert re.search(r"(?m)^(?=.*restore)(?=.*namespace default).* in 6d23h", site.status())
+    with subtests.test("the operator ends the wait, and the tickets of what was kept or is in use"):
+        end_tickets(site, [each.known[job] for each in writes for job in ("keep", "keep_as", "run")])
+        print(site.follow("After the restore", page=RECOVERY, part=slice(5, 6)))
+        unneeded = [block.path for each in writes for block in (each.dropped, each.known["keep_as"])]
+        until_gone(unneeded, time.monotonic(), 120, "what had waited")
+        until_gone(finished_uploads(pairs), time.monotonic(), 120, "later uploads")  # a whole grace has passed now
+    for each in writes:
+        each.finish()
+    site.status()
+    print(site.type("garbagetruck resource list"))
+    site.type(printed_command(site.status(), "unhold"))
+    until_gone([each.late["run"].path for each in writes], time.monotonic(), 120, "what the holds had saved")
+    site.status()
+    print(site.type("garbagetruck resource list"))
 
 
 # -- All pods of a service are replaced --------------------------------------------------------------------------------
@@ -202,8 +214,7 @@ def test_killed_pods_are_replaced(site, start_pods, subtests):
         site.status()
         start_pods()
         with subtests.test("their things go within five minutes of their grace"):
-            until_gone([each.path for each in blocks], killed_s + GRACE_S + 300 - time.monotonic(), "their things")
-            print(f"MEASURED: that is {time.monotonic() - killed_s:.0f} s after the kill")
+            until_gone([each.path for each in blocks], killed_s, GRACE_S + 300, "killed pods' things")
     site.status()
 
 
@@ -234,7 +245,7 @@ def test_cut_off_pods_are_replaced(site, checker, start_pods, replaced):
         for pod, block in zip(pods, blocks, strict=True):
             block.finish()
             pod.kill()
-    until_gone([each.path for each in blocks], 180, "after their return and their work, their things")
+    until_gone([each.path for each in blocks], time.monotonic(), 180, "things that the returned pods have left")
 
 
 # -- A burst fills the root --------------------------------------------------------------------------------------------
@@ -266,11 +277,11 @@ def test_burst_fills_the_root(site, pairs):
     for each in burst:
         each.go_on()
     try:
-        until_gone([each.path for each in burst], GRACE_S + 180, "the burst's files")
+        until_gone([each.path for each in burst], time.monotonic(), GRACE_S + 180, "the burst's files")
         until(lambda: min(free_share(site.uploads)) > 0.04)
     finally:
         site.status()
-    until_gone(finished_uploads(pairs), 120, "later uploads")
+    until_gone(finished_uploads(pairs), time.monotonic(), 120, "later uploads")
 
 
 def fill(path):

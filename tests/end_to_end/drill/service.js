@@ -44,7 +44,7 @@ const STEPS = {
   },
 };
 
-async function run({ block, call, steps, ticket }) {
+async function run({ block, call, steps, ticket, path }) {
   async function body(thing) {
     fs.statSync(thing.path);
     note(block, "entered", { path: thing.path });
@@ -58,6 +58,7 @@ async function run({ block, call, steps, ticket }) {
   const calls = {
     temp_file: () => truck.tempFile(body),
     take_over: () => truck.takeOver(ticket, body),
+    use: () => truck.use(path, body),
     lease: () => leaseAndKeep(block, body),
   };
   try {

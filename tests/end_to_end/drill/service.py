@@ -46,10 +46,11 @@ async def do(step, block, thing, gate):
             note(block, "kept", path=str(FOLDER / f"{block}.kept"))
 
 
-async def run(truck, session, gate, block, call, steps, ticket=None):
+async def run(truck, session, gate, block, call, steps, ticket=None, path=None):
     calls = {
         "temp_file": truck.temp_file,
         "take_over": lambda: truck.take_over(ticket),
+        "use": lambda: truck.use(path),
         "lease": lambda: lease_and_keep(session, block),
     }
     try:

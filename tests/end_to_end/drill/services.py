@@ -59,7 +59,7 @@ class Service:
 
     def __init__(self, site, checker, node_project, grant, language, endpoints=None):
         self.host, self.checker, self._blocks = f"{grant}-{next(_numbers)}", checker, []
-        self._journal, self._lock = site.folder / f"{self.host}.journal", threading.Lock()
+        self._journal = site.folder / f"{self.host}.journal"
         self._variables = {
             "PATH": os.environ["PATH"],
             "NODE_PATH": node_project / "node_modules",
@@ -74,8 +74,9 @@ class Service:
         self._command += [interpreter, Path(__file__).with_name(file)]
 
     def __enter__(self):
-        with self._journal.open("w") as journal:
-            self._process = subprocess.Popen(self._command, env=self._variables, stdin=subprocess.PIPE, stdout=journal)
+        with self._journal.open("w") as journal, self._journal.with_suffix(".errors").open("w") as errors:
+            streams = {"stdin": subprocess.PIPE, "stdout": journal, "stderr": errors}
+            self._process = subprocess.Popen(self._command, env=self._variables, bufsize=0, **streams)
         self.checker.follow(self._journal)
         return self
 
@@ -92,13 +93,11 @@ class Service:
             self._process.kill()
 
     def order(self, **order):
-        with self._lock:
-            self._process.stdin.write(f"{json.dumps(order)}\n".encode())
-            self._process.stdin.flush()
+        self._process.stdin.write(f"{json.dumps(order)}\n".encode())  # one short write, so threads need no lock
 
-    def open(self, call, *steps, **ticket):
+    def open(self, call, *steps, **thing):
         self._blocks.append(name := f"{self.host}-{call}-{next(_numbers)}")
-        self.order(block=name, call=call, steps=steps, **ticket)
+        self.order(block=name, call=call, steps=steps, **thing)
         return Block(self, name)
 
     def upload(self):
