@@ -168,14 +168,13 @@ def test_every_disk_is_lost(site, checker, pairs, subtests):
         unneeded = [block.path for each in writes for block in (each.dropped, each.known["keep_as"])]
         until_gone(unneeded, time.monotonic(), 120, "what had waited")
         until_gone(finished_uploads(pairs), time.monotonic(), 120, "later uploads")  # a whole grace has passed now
-    for each in writes:
-        each.finish()
-    site.status()
-    print(site.type("garbagetruck resource list"))
-    site.type(printed_command(site.status(), "unhold"))
-    until_gone([each.late["run"].path for each in writes], time.monotonic(), 120, "what the holds had saved")
-    site.status()
-    print(site.type("garbagetruck resource list"))
+    with subtests.test("once the consumers have finished, the operator settles the holds"):
+        for each in writes:
+            each.finish()
+        site.type(printed_command(site.status(), "unhold"))
+        site.follow("What may be missing", page=RECOVERY)
+        until_gone([each.late["run"].path for each in writes], time.monotonic(), 120, "what the holds had saved")
+        until(lambda: "held back" not in site.status(), period_s=2)
 
 
 # -- All pods of a service are replaced --------------------------------------------------------------------------------
@@ -234,7 +233,7 @@ def test_cut_off_pods_are_replaced(site, checker, start_pods, replaced):
             until(have_expired, 120, period_s=2)
         start_pods()
         until(have_expired, 120, period_s=2)
-        end_s = time.monotonic() + GRACE_S + 180  # killed pods' things would be long gone
+        end_s = time.monotonic() + GRACE_S + 120  # twice what killed pods' things take after the replacement
         until(lambda: checker.faults or time.monotonic() > end_s, 300, period_s=1)
         site.status()
         assert checker.faults == set()

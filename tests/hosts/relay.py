@@ -29,6 +29,11 @@ class Relay(ThreadingTCPServer):
         self.shutdown()
         self.server_close()
 
+    def service_actions(self):
+        """New connections wait in the kernel, or a long cut would cost a thread and two sockets for each attempt."""
+        while self.state == "dropped":
+            time.sleep(POLL_S)
+
     def shutdown_request(self, request):
         """The base class would say goodbye before the reset."""
         request.close()
