@@ -23,7 +23,7 @@ MUTANTS = {
     "a-silent-holder-passes-for-exited": (
         "cluster.machine.departures._is_closed",
         lambda *_: True,
-        "unit/machine/test_departures.py::test_missing_holders_are_counted_by_their_fate",
+        "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
     "replacements-keep-the-brake-off": (
         "cluster.machine.departures.newcomers",
