@@ -75,7 +75,7 @@ def keys(value: Any) -> Any:
         return {
             key: keys(each)
             for key, each in value.items()
-            if key not in {"labels", "parameters", "held_back", "finds_nothing", "warning_advice"}
+            if key not in {"labels", "parameters", "held_back", "finds_nothing", "overdue", "warning_advice"}
         }
     if isinstance(value, list) and value:
         return keys(value[0])
