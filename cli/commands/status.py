@@ -125,11 +125,12 @@ def _causes(cleanup: shapes.Fields) -> list[str]:
 
 def _headline(shown: shapes.Fields) -> str:
     health = "healthy" if shown["healthy"] else "degraded"
-    causes, is_late = _causes(shown["cleanup"]), any(each["severity"] != "info" for each in shown["cleanup"]["overdue"])
-    if causes or is_late:
-        held = f"cleanups are held back ({', '.join(causes)})" if causes else "cleanups are late"
+    if causes := _causes(shown["cleanup"]):
+        held = f"cleanups are held back ({', '.join(causes)})"
         up = "its only node is up" if len(shown["nodes"]) == 1 else "all nodes are up"
         health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
+    elif any(each["severity"] != "info" for each in shown["cleanup"]["overdue"]):
+        health += ", cleanups are late"
     return f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
 
 

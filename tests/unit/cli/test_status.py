@@ -219,7 +219,7 @@ async def test_an_overdue_thing_is_ranked_by_age_and_reason(api, command, age_ms
 
 async def test_late_cleanups_change_the_headline_but_no_exit_code(api):
     due_for(api, DAY_MS)
-    assert "cleanups are late, all nodes are up" in await output_of(api, "status --strict")
+    assert ": healthy, cleanups are late" in await output_of(api, "status --strict")
 
 
 async def test_many_overdue_namespaces_are_folded(api, monkeypatch):
