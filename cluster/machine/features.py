@@ -41,7 +41,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
-        10: "streams that keep a session alive, the kinds of leases, and keeps without a lease",
+        10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
     }
 )
 """What a level added, for people."""

@@ -312,7 +312,7 @@ class State:
         """Of the entry that is being applied. They leave with its result, and are never stored."""
         self._make_indexes()
 
-    def _declare_tables(self, digest: DigestSum) -> None:
+    def _declare_tables(self, digest: DigestSum) -> None:  # noqa: PLR0915 - one for each table
         """FORMAT: each table with its number, its rows and their key. The digest and snapshots follow from this.
 
         Snapshots hold the tables in this order, and `snapshot.Loader` relies on it. So add new ones at the end.

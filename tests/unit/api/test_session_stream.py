@@ -152,7 +152,7 @@ async def test_close_of_a_running_program_costs_no_entry(api, then):
 
 async def test_i1_close_after_a_long_silence_may_be_a_timeout(api, settle, monkeypatch):
     """Cluster time stands still here, as in an outage."""
-    assert stream_closes.SILENCE_S_MAX * 1_000 < min(each for key, each in OPTIONS.items() if "timeout" in key)
+    assert min(each for key, each in OPTIONS.items() if "timeout" in key) > stream_closes.SILENCE_S_MAX * 1_000
     monkeypatch.setattr(stream_closes, "SILENCE_S_MAX", 0.05)
     monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.06)
     _, stream = await attached(api, ttl_ms=3_600_000)
