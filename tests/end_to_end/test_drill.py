@@ -273,10 +273,11 @@ def test_burst_fills_the_root(site, pairs):
     until(is_full, 300, period_s=0)
     print(f"MEASURED: {len(burst)} files fill the disk")
     site.status()
+    paths, ended_s = [each.path for each in burst], time.monotonic()
     for each in burst:
-        each.go_on()
+        sender.order(block=each.name)
     try:
-        until_gone([each.path for each in burst], time.monotonic(), GRACE_S + 180, "the burst's files")
+        until_gone(paths, ended_s, GRACE_S + 180, "the burst's files")
         until(lambda: min(free_share(site.uploads)) > 0.04)
     finally:
         site.status()

@@ -49,6 +49,8 @@ class Checker:
 
     def _read(self):
         for journal, offset in self._offsets.items():
+            if journal.stat().st_size == offset:
+                continue
             with journal.open("rb") as file:
                 file.seek(offset)
                 lines = [each for each in file if each.endswith(b"\n")]
