@@ -15,7 +15,7 @@ from typing_extensions import override
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.connection.caller import hiding
 from garbagetruck.client.errors import LeaseLost
-from garbagetruck.client.records import LeaseState, LeaseSummary
+from garbagetruck.client.records import CleanupArgument, LeaseState, LeaseSummary
 from garbagetruck.client.records.translate import record_of
 from garbagetruck.v1 import lease_pb2
 
@@ -161,10 +161,12 @@ class Described:
     A message is converted on first use, since that is a large part of a coalesced call's cost.
     """
 
-    __slots__ = ("_decoded", "_encoded", "_replaced", "id", "is_active")
+    __slots__ = ("_decoded", "_encoded", "_replaced", "cleanup", "id", "is_active")
 
     def __init__(self, record: LeaseSummary | lease_pb2.Lease) -> None:
         self.id = record.id
+        self.cleanup: CleanupArgument = None
+        """What its acquire asked for, if that had no session. A repetition of its keep needs it."""
         self._decoded: LeaseSummary | None
         if isinstance(record, LeaseSummary):
             self.is_active = record.state is LeaseState.ACTIVE

@@ -1,13 +1,15 @@
 """The process's own client, which serves `garbagetruck.temp_dir` and its three siblings.
 
 It is made at first use, from the usual variables, and again when those change. While no block is open, it closes before
-a fork and at the program's end. With an open block it never closes (I15).
+a fork and at the program's end. With an open block it never closes (I15). If it has kept something, it opens again
+soon after a fork, because a restore may lose that keep.
 """
 
 import atexit
 import os
 import threading
 from collections import OrderedDict
+from contextlib import suppress
 
 from typing_extensions import override
 
@@ -23,6 +25,10 @@ VARIABLES = tuple(
     f"GARBAGETRUCK_{name}"
     for name in ("ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
 )
+REOPEN_AFTER_S = 2.0
+"""Forks come in bursts."""
+JOIN_S_MAX = 0.1
+"""A timer that has just fired waits for the lock, and then does nothing."""
 
 
 class SharedClient(TemporaryCalls):
@@ -35,23 +41,41 @@ class SharedClient(TemporaryCalls):
         self._keeps: tuple[object, OrderedDict[Key, Kept]] | None = None
         """Those of the latest client, with its key."""
         self._has_hooks = False
+        self._reopening: threading.Timer | None = None
 
     @override
     def _borrow(self, block: Temporary) -> Leasing:
-        key = (*map(os.environ.get, VARIABLES), *(each for each in OBSERVERS.copy() if each.redirect))
+        key = _key()
         if is_forked():
             raise RuntimeError(FORKED_IN_BLOCK if self._trucks and PROCESS.refusal == FORKED else PROCESS.refusal)
         with self._lock:
-            if key not in self._trucks:
-                self.close_idle()
-                self._trucks[key] = connect_sync().open()
-                if self._keeps is None or self._keeps[0] != key:
-                    self._keeps = (key, OrderedDict())
-                self._trucks[key].wrapped.keeps.latest = self._keeps[1]
-                self._add_hooks()
-            leasing = self._trucks[key].wrapped.leasing
+            leasing = self._truck(key).wrapped.leasing
             leasing.blocks.add(block)
         return leasing
+
+    def _truck(self, key: tuple[object, ...]) -> SyncTruck:
+        if key not in self._trucks:
+            self.close_idle()
+            truck = self._trucks[key] = connect_sync().open()
+            if self._keeps is None or self._keeps[0] != key:
+                self._keeps = (key, OrderedDict())
+            truck.wrapped.keeps.latest = self._keeps[1]
+            if self._keeps[1]:
+                truck.wrapped.keeps.watch_blocking()
+            self._add_hooks()
+        return self._trucks[key]
+
+    def _reopen(self) -> None:
+        with self._lock, suppress(ValueError, RuntimeError):  # its files have changed, or the program is ending
+            if self._reopening is threading.current_thread() and self._keeps and self._keeps[0] == (key := _key()):
+                self._truck(key)
+
+    def _close_for_now(self) -> None:
+        timer, self._reopening = self._reopening, None
+        self.close_idle()
+        if timer is not None and timer.is_alive():
+            timer.cancel()
+            timer.join(JOIN_S_MAX)
 
     def close_idle(self) -> None:
         """Close each client that has no open block. The next block opens another."""
@@ -66,7 +90,7 @@ class SharedClient(TemporaryCalls):
         """After the first connection's own hook, so that this one runs before it."""
         if not self._has_hooks:
             self._has_hooks = True
-            atexit.register(self.close_idle)
+            atexit.register(self._close_for_now)
             if hasattr(os, "register_at_fork"):
                 os.register_at_fork(
                     before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._after_fork_in_child
@@ -74,13 +98,22 @@ class SharedClient(TemporaryCalls):
 
     def _before_fork(self) -> None:
         self._lock.acquire()  # until after the fork, so that no other thread connects again
-        self.close_idle()
+        self._close_for_now()
 
     def _after_fork(self) -> None:
+        if self._keeps and self._keeps[1] and not self._trucks:
+            self._reopening = threading.Timer(REOPEN_AFTER_S, self._reopen)
+            self._reopening.daemon = True
+            with suppress(RuntimeError):  # the program is ending
+                self._reopening.start()
         self._lock.release()
 
     def _after_fork_in_child(self) -> None:
         self._lock, self._keeps = threading.RLock(), None
+
+
+def _key() -> tuple[object, ...]:
+    return (*map(os.environ.get, VARIABLES), *(each for each in OBSERVERS.copy() if each.redirect))
 
 
 SHARED = SharedClient()

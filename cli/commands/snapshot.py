@@ -497,6 +497,8 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
             "--at and --old-cluster-is-dead are for a storage, and --from is a data folder or file"
         )
     wanted = RestoreRequest(source, _point(at), old_cluster_is_dead, incarnation)
+    if incarnation is None and not is_storage(source):
+        note("If this cluster was restored since that copy was made, pass an --incarnation above any that it ever had.")
     invocation.confirm(
         f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
         " lacks are lost, and the old nodes are shut out for ever."

@@ -15,6 +15,7 @@ from garbagetruck.client.errors import (
     FeatureNotBuilt,
     GarbageTruckError,
     MemoryLow,
+    NamespaceNotFound,
     Refused,
     StorageLow,
     Unauthenticated,
@@ -24,6 +25,7 @@ from garbagetruck.client.records import CleanupArgument
 from garbagetruck.client.records.translate import cleanups_of, write_cleanup
 from garbagetruck.v1.access_pb2 import WhoAmIRequest
 from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec
+from garbagetruck.v1.lease_pb2 import GetLeaseRequest
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse, Place
 
 Key = tuple[str, str]
@@ -47,7 +49,10 @@ logger = logger_of("keeps")
 
 @dataclass(slots=True, eq=False)
 class Kept:
-    """What a client knows of a keep. `token`: the keep's own, or that of the lease whose release it was."""
+    """What a client knows of a keep. `token`: the keep's own, or that of the lease whose release it was.
+
+    A lease that the client knows only by its id has no token yet. It is looked up at once.
+    """
 
     holder: str
     token: int
@@ -80,7 +85,7 @@ class Keeps:
             self.latest.popitem(last=False)
         self._asks_left = ASKS_MAX
         self.watch()
-        if kept.incarnation < self._caller.connection.incarnation.number:
+        if kept.incarnation < self._caller.connection.incarnation.number or not kept.token:
             self._wake()
 
     def forget(self, key: Key) -> None:
@@ -94,6 +99,14 @@ class Keeps:
             connection.incarnation.on_change = self._wake
             connection.closers.add(self._close)
             self._wake()
+
+    def watch_blocking(self) -> None:
+        """For another thread, once it has put an earlier client's keeps into `latest`."""
+
+        async def watch() -> None:
+            self.watch()
+
+        self._caller.connection.run_blocking(watch())
 
     def _wake(self) -> None:
         self._is_done.clear()
@@ -136,18 +149,24 @@ class Keeps:
 
     def _unchecked(self) -> list[tuple[Key, Kept]]:
         incarnation = self._caller.connection.incarnation.number
-        return [each for each in reversed(self.latest.copy().items()) if each[1].incarnation < incarnation]
+        return [
+            each
+            for each in reversed(self.latest.copy().items())
+            if each[1].incarnation < incarnation or not each[1].token
+        ]
 
     async def _repeat(self, key: Key, kept: Kept) -> bool:
         """Returns whether it is settled."""
         incarnation = self._caller.connection.incarnation.number
         try:
+            if not kept.token:
+                return await self._look_up(key, kept)
             if self.latest.get(key) is kept and (token := (await self._send(*key, kept)).message.token):
                 kept.token, kept.lease_id = token, ""
         except FeatureNotBuilt:
             pass
         except GarbageTruckError as error:
-            if isinstance(error, PASSING) or not isinstance(error, Refused):
+            if isinstance(error, (*PASSING, NamespaceNotFound)) or not isinstance(error, Refused):
                 return False
             logger.warning(
                 "a restore may have lost the keep of %r, which cannot be repeated: %s", key[1], error.message
@@ -155,12 +174,25 @@ class Keeps:
         kept.incarnation = incarnation
         return True
 
+    async def _look_up(self, key: Key, kept: Kept) -> bool:
+        with suppress(Refused):
+            answer = await self._caller_in(key[0]).read(
+                lambda stubs: stubs.lease.GetLease, None, GetLeaseRequest, lease_id=kept.lease_id
+            )
+            kept.token = answer.message.lease.fencing_token
+            self.note((key[0], answer.message.lease.resource), kept, kept.incarnation)
+        self.forget(key)
+        return True
+
+    def _caller_in(self, namespace: str) -> Caller:
+        return Caller(self._caller.connection, namespace, self._caller.timeout_s)
+
     async def _send(self, namespace: str, name: str, kept: Kept) -> Reply[KeepResponse]:
         cleanups: list[CleanupSpec] = []
         for each in cleanups_of(kept.cleanup):
             cleanups.append(CleanupSpec())
             write_cleanup(each, cleanups[-1])
-        return await Caller(self._caller.connection, namespace, self._caller.timeout_s).mutate(
+        return await self._caller_in(namespace).mutate(
             lambda stubs: stubs.temporary.Keep,
             None,
             KeepRequest,

@@ -125,9 +125,14 @@ class Leases(ShortTracebacks):
             generation=generation,
         )
         answer = await self._calls.acquire(item, timeout)
+        lease = self._held.remember(answer.message.lease, answer.first_sent_ns)
+        self._note_acquire(lease, resource, cleanup, unkeep=bool(unkeep))
+        return lease
+
+    def _note_acquire(self, lease: Lease, resource: str, cleanup: CleanupArgument, *, unkeep: bool) -> None:
+        lease.described.cleanup = cleanup
         if unkeep:
             self.keeps.forget((self._caller.namespace, resource))
-        return self._held.remember(answer.message.lease, answer.first_sent_ns)
 
     @on_client_thread
     async def acquire_many(
@@ -151,8 +156,8 @@ class Leases(ShortTracebacks):
                 for result in answer.message.results
             )
         for asked, result in zip(requests, results, strict=True):
-            if asked.unkeep and isinstance(result, Lease):
-                self.keeps.forget((self._caller.namespace, result.resource))
+            if isinstance(result, Lease):
+                self._note_acquire(result, asked.resource, asked.cleanup, unkeep=bool(asked.unkeep))
         return results
 
     @on_client_thread
@@ -285,10 +290,12 @@ class Leases(ShortTracebacks):
         return results
 
     def _note_keep(self, named: One, incarnation: int) -> None:
-        if (lease := self._held.get(named) if isinstance(named, str) else named) is not None:
-            self.keeps.note(
-                (self._caller.namespace, lease.resource), Kept("", lease.fencing_token, lease.id), incarnation
-            )
+        lease_id = lease_id_of(named)
+        if (lease := self._held.get(lease_id)) is None and isinstance(named, Lease):
+            lease = named
+        name = f"\n{lease_id}" if lease is None else lease.resource  # no name has a line break
+        token, cleanup = (0, None) if lease is None else (lease.fencing_token, lease.described.cleanup)
+        self.keeps.note((self._caller.namespace, name), Kept("", token, lease_id, cleanup), incarnation)
 
     async def release_holder(
         self, holder: str, *, on_behalf: bool = True, reason: str = "", timeout: float | None = None

@@ -14,7 +14,7 @@ const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = requ
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
-const { forgetKeep, keepsRepeated, noteKeep } = require("./keeps");
+const { forgetKeep, keepsRepeated, noteKeep, repetitionOf } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
@@ -31,11 +31,6 @@ const REFUSES_CLEANUP = /^(CLEANUP_CONFLICT|INVALID_ARGUMENT|UNKNOWN_HANDLER)$/;
 function isFinal({ reason, metadata }) {
   if (reason === "RESOURCE_BEING_CLEANED") return !metadata.until_ms; // an embargo ends
   return /^((RESOURCE|NAMESPACE)_NOT_FOUND|GONE|TARGET_.*)$/.test(reason);
-}
-
-/** The `KeepRequest` that repeats the keep of a lease. */
-function repetitionOf({ record, request: { cleanup, cleanups = cleanup && [cleanup], ticket } }) {
-  return { holder: record.holder, earlierToken: record.fencingToken, earlierLeaseId: record.id, cleanups, ticket };
 }
 
 class Heartbeat {
@@ -239,7 +234,8 @@ class Heartbeat {
     try {
       await releasing;
       this.#leases.delete(key);
-      if (keepResource) noteKeep(lease.record.resource, repetitionOf(lease), incarnation);
+      const { resource, holder } = lease.record;
+      if (keepResource) noteKeep(resource, { ...repetitionOf(lease), holder }, incarnation);
       this.#released.set(lease.record.id, Boolean(keepResource));
       if (this.#released.size > RELEASES_REMEMBERED_MAX) this.#released.delete(this.#released.keys().next().value);
     } catch (error) {

@@ -41,7 +41,7 @@ class Truck {
     const request = acquireRequest(resource, checkOptions(options, rules));
     const known = await this.#thread.run("acquire", [request, request.timeoutMs]);
     if (request.unkeep) this.#thread.post("forgetKeep", [request.resource]);
-    return new Lease(this.#thread, known);
+    return new Lease(this.#thread, { ...known, request });
   }
 
   async renew(lease, options) {

@@ -36,6 +36,17 @@ function noteKeep(name, request, incarnation = 0) {
   if (incarnation < heard.incarnation) repeatKeeps();
 }
 
+/** For a lease that the client knows only by its id. If the look-up fails, the keep is not repeated. */
+async function noteKeepOf(leaseId) {
+  const { lease } = (await call("LeaseService.GetLease", { leaseId })).message;
+  noteKeep(lease.resource, { earlierToken: lease.fencingToken, earlierLeaseId: leaseId });
+}
+
+/** The `KeepRequest` that repeats the keep of a lease. */
+function repetitionOf({ record, request: { cleanup, cleanups = cleanup && [cleanup], ticket } = {} }) {
+  return { earlierToken: record.fencingToken, earlierLeaseId: record.id, cleanups, ticket };
+}
+
 /** A temporary thing's keep can be repeated by its place, even if the restore has lost its resource. */
 const notePlace = (name, place) => void Object.assign(keeps.get(name)?.request ?? {}, { place });
 
@@ -81,11 +92,11 @@ async function repeat(name, kept) {
     const token = keeps.get(name) === kept && (await call("TemporaryService.Keep", kept.request)).message.token;
     if (token) Object.assign(kept.request, { earlierToken: token, earlierLeaseId: "" });
   } catch (error) {
-    if (!isLasting(error) && !isTooOld(error)) throw error;
+    if ((!isLasting(error) && !isTooOld(error)) || error.reason === "NAMESPACE_NOT_FOUND") throw error;
     const text = `a restore may have lost the keep of ${JSON.stringify(name)}, which cannot be repeated`;
     if (!isTooOld(error)) warn(`${text}: ${error.message}`);
   }
   kept.incarnation = incarnation;
 }
 
-module.exports = { forgetKeep, keepsRepeated, noteKeep, notePlace };
+module.exports = { forgetKeep, keepsRepeated, noteKeep, noteKeepOf, notePlace, repetitionOf };

@@ -38,8 +38,8 @@ class State {
   #timer;
   #ttlChangedMs = -Infinity;
 
-  constructor(owner, thread, { record, deadline, key, session, resume = session?.resume, isInBlock = false }) {
-    Object.assign(this, { owner, thread, record, deadline, key, session, resume, isInBlock });
+  constructor(owner, thread, { record, request, deadline, key, session, resume = session?.resume, isInBlock = false }) {
+    Object.assign(this, { owner, thread, record, request, deadline, key, session, resume, isInBlock });
     if (key) thread.states.set(key, this);
     session?.leases.add(this);
     if (record.resource) thread.leases.add(record.id, this);
@@ -313,9 +313,11 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
   const inSession = !how.onBehalf && heldAs(thread, leaseId).find((state) => state.session);
   if (inSession) await inSession.owner.release({ keepResource: how.keepResource, timeoutMs });
   else await thread.run("release", [{ leaseId, ...how }, timeoutMs]).catch((error) => noteLoss(thread, leaseId, error));
+  if (how.keepResource && !inSession) {
+    const [{ record, request } = {}] = heldAs(thread, leaseId);
+    thread.post(...(record ? ["noteLoneKeep", [{ record, request }]] : ["noteKeepOf", [leaseId]]));
+  }
   for (const state of heldAs(thread, leaseId)) {
-    const { resource, fencingToken: earlierToken } = state.record;
-    if (how.keepResource) thread.post("noteKeep", [resource, { earlierToken, earlierLeaseId: leaseId }]);
     if (how.onBehalf) state.lose("it was released on behalf of its holder");
     else state.end();
   }

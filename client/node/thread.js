@@ -8,7 +8,7 @@ const { acquire, call, connect, defaultHolder, read, release, temporaryHolder } 
 const { endTicket, takeBack } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
-const { forgetKeep, keepsRepeated, noteKeep, notePlace } = require("./keeps");
+const { forgetKeep, keepsRepeated, noteKeep, noteKeepOf, notePlace, repetitionOf } = require("./keeps");
 const { Poller } = require("./poller");
 const { Watcher } = require("./watcher");
 
@@ -27,6 +27,8 @@ const COMMANDS = {
   endTicket,
   takeBack,
   noteKeep,
+  noteKeepOf,
+  noteLoneKeep: (lease) => noteKeep(lease.record.resource, repetitionOf(lease)),
   notePlace,
   forgetKeep,
   keepsRepeated,

@@ -109,7 +109,6 @@ class Leasing:
 
         The wait for a turn does not count while the calls ahead are answered. One with a `timeout` goes at once.
         """
-        self._leases.keeps.watch()  # the shared client may have keeps from before a fork
         loop = asyncio.get_running_loop()
         began_s, waits = loop.time(), timeout is None and self._turns.locked()
         async with self._turns if timeout is None else nullcontext():

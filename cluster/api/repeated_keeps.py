@@ -11,7 +11,14 @@ from copy import copy
 from garbagetruck.cluster.access.grants import LEASE
 from garbagetruck.cluster.api import access, errors, lease, temporary, tickets
 from garbagetruck.cluster.api.call import Call, accepted, require
-from garbagetruck.cluster.machine.model import TOKEN_LIMIT, CleanupSpec, Resource
+from garbagetruck.cluster.machine.model import (
+    TOKEN_COUNTER_BITS,
+    TOKEN_LIMIT,
+    CleanupOutcome,
+    CleanupSpec,
+    Resource,
+    Tombstone,
+)
 from garbagetruck.cluster.machine.operations import KeepTarget
 from garbagetruck.cluster.machine.outcomes import TargetKept
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse
@@ -26,12 +33,21 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
     await call.read()
     if not access.is_lost_keep(call, request):
         return KeepResponse()
+    record = call.node.machine.resource(call.namespace, request.resource)
+    if isinstance(record, Tombstone) and _was_deleted_since(call, record, request.earlier_token):
+        raise errors.of_reason("GONE", "it was cleaned after the restore, before this repetition came")
     try:
         return await _repeat(call, copy(request))
     except errors.CallError:
         for sign in access.signs_of_lost_keep(call, request):
             await access.recorded(call, call.node.signs.add(sign))
         raise
+
+
+def _was_deleted_since(call: Call, record: Tombstone, token: int) -> bool:
+    is_since = record.claim_token >> TOKEN_COUNTER_BITS > token >> TOKEN_COUNTER_BITS
+    is_seen = call.rights.sees(call.namespace, record.name)
+    return is_since and is_seen and record.outcome is CleanupOutcome.DELETED and record.steps is None
 
 
 async def _repeat(call: Call, request: KeepRequest) -> KeepResponse:

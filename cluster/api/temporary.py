@@ -157,9 +157,9 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
 def _doubt(call: Call, thing: _Thing) -> str:
     """Why a thing without an owner may not be permanent. Raises instead if it is named as a temporary one."""
     machine, place = call.node.machine, thing.place
-    if machine.cleanups_paused and machine.quarantine_left_ms is not None:  # its maker may still come back
+    if None not in (machine.quarantine_left_ms, machine.wait_left_ms(call.namespace)):  # its maker may still come back
         if DRAWN_NAME.search(place.path):
-            raise _owner_unknown(place, "the cluster was restored; try again when cleanups are resumed")
+            raise _owner_unknown(place, "the cluster was restored; try again when its wait for heartbeats is over")
         if thing.cleanup is not None:
             return "the cluster was restored, and may have lost the lease of its maker"
     return _hidden_root(call, place)

@@ -240,9 +240,16 @@ def _now_s(state: State) -> int:
 
 
 def add_targets(state: State, resource: Resource) -> None:
-    """After a restore, a reader may have kept the bare name before its maker came back with the cleanups."""
+    """After a restore, a reader may have kept the name before its maker came back with the cleanups.
+
+    That keep has no target, or those of an earlier generation that the restore brought back.
+    """
     name = _of_name(state, *resource.key)
-    if resource.cleanup is not None and any(_keepers(state, name)) and not state.keeps.places_of(name):
+    if resource.cleanup is None or not any(_keepers(state, name)):
+        return
+    restore = state.restores.get(state.incarnation)
+    times_s = (each.kept_s for block in state.keeps.holding(name) for each in keeps_in(block) if each.name == name)
+    if not state.keeps.places_of(name) or (restore and max(times_s, default=-1) >= restore.clock_ms // 1_000):
         remember(state, resource)
 
 

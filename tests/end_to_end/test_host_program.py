@@ -356,6 +356,23 @@ def test_fork_after_a_block_works_with_a_frozen_collector(truck):
     assert "another library" not in errors
 
 
+def test_i14_client_that_has_kept_something_opens_again_after_a_fork(truck):
+    _, errors = output_of("""
+        import time, garbagetruck.client.shared as shared
+        shared.REOPEN_AFTER_S = 0.2
+        with garbagetruck.temp_file() as file:
+            file.keep()
+        for _ in range(2):
+            if (child := os.fork()) == 0:
+                with garbagetruck.temp_file():
+                    os._exit(0)
+            assert os.waitpid(child, 0)[1] == 0
+            while not any(each.wrapped.keeps._watching for each in shared.SHARED._trucks.copy().values()):
+                time.sleep(0.01)
+    """)
+    assert errors == ""
+
+
 def test_end_and_fork_wait_for_the_exit_of_a_closed_generator(truck):
     out, _ = output_of("""
         import asyncio

@@ -296,7 +296,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_OWNER_UNKNOWN: _ErrorReason.ValueType  # 93
     """A thing has no owner, and the node cannot tell yet whether it is permanent.
-    Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
+    Remedy: Retry when its bucket answers. After a restore, retry when its maker is back, or the wait is over.
     """
     ERROR_REASON_TICKET_LOST: _ErrorReason.ValueType  # 96
     """The cluster does not know the ticket, but a restore may have lost it. Metadata: `location`.
@@ -581,7 +581,7 @@ Remedy: Make the thing again. For a ticket that was delivered twice, drop the me
 """
 ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93
 """A thing has no owner, and the node cannot tell yet whether it is permanent.
-Remedy: Retry when its bucket answers. After a restore, retry when its maker is back or cleanups are resumed.
+Remedy: Retry when its bucket answers. After a restore, retry when its maker is back, or the wait is over.
 """
 ERROR_REASON_TICKET_LOST: ErrorReason.ValueType  # 96
 """The cluster does not know the ticket, but a restore may have lost it. Metadata: `location`.

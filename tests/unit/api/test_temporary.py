@@ -1,5 +1,6 @@
 """What a node tells the real client about objects: to tenants, without a handler, and after a restore (I17)."""
 
+from collections import OrderedDict
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -17,10 +18,12 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import locate
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import CleanupSpec, Succession
+from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Succession
+from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.v1.temporary_pb2 import Place
 from tests.support.integrity import state_of
+from tests.support.orphans import claim
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, grant, token
 from tests.unit.api.stand import OnlyFiles, closed, stand
@@ -64,6 +67,8 @@ async def api(tmp_path, feature_level):
         for name in ("admin", "tenant", "named"):
             truck = garbagetruck.connect(f"127.0.0.1:{built.port}", token=token(name), timeout=10)
             setattr(built, name, await trucks.enter_async_context(truck))
+        truck = garbagetruck.connect(f"127.0.0.1:{built.port}", token=token("tenant"), timeout=10)
+        built.second_tenant = await trucks.enter_async_context(truck)
         yield built
 
 
@@ -209,6 +214,7 @@ async def test_i14_later_client_repeats_a_keep_behind_newer_ones(api):
             restore(api, backup)
     api.tenant.keeps.latest = api.admin.keeps.latest.copy()
     api.admin.keeps.latest.clear()
+    api.tenant.keeps.watch_blocking()
     async with api.tenant.temp_file("s3://media/ours/"):
         await eventually(lambda: api.gateway.machine.is_kept(f"s3:/media/media/{first}"))
 
@@ -223,7 +229,7 @@ def holds(api, name):
     return [each.id for each in api.gateway.machine.resource("default", str(name)).holds]
 
 
-@pytest.mark.parametrize("lost", ["lease", "resource", "reader's lease", "lease without a session"])
+@pytest.mark.parametrize("lost", ["lease", "resource", "reader's lease", "lease without a session", "other's lease"])
 async def test_i14_keep_of_any_lease_is_repeated_by_target(api, lost, monkeypatch):
     """The session is closed, and the program makes no further call."""
     monkeypatch.setattr(keeps, "ASK_EVERY_S", 0.05)
@@ -231,7 +237,10 @@ async def test_i14_keep_of_any_lease_is_repeated_by_target(api, lost, monkeypatc
     if lost != "resource":
         await api.admin.acquire(name, ttl=600, cleanup=cleanup)
     backup = backup_of(api)
-    if lost == "lease without a session":
+    if lost == "other's lease":
+        await api.tenant.release((await api.second_tenant.acquire(name, ttl=600)).id, keep_resource=True)
+        await eventually(lambda: all(each.token for each in api.tenant.keeps.latest.values()))
+    elif lost == "lease without a session":
         await api.tenant.release(await api.tenant.acquire(name, ttl=600, existing=True), keep_resource=True)
     else:
         asked = {"existing": True} if lost == "reader's lease" else {"cleanup": cleanup}
@@ -273,6 +282,7 @@ async def test_i17_lost_ticket_is_gone_only_if_its_thing_is_gone_or_kept(api, is
         await api.tenant.take_over(ticket).__aenter__()
     assert (raised.value.reason, raised.value.metadata["location"]) == ("TICKET_LOST", str(upload))
     await api.admin.cleanups.resume(all_namespaces=True)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + (0 if is_tracked else 600_001))
     async with api.admin.use(str(upload)) as again:
         assert await outcome(api.tenant.use(await again.hand_over("7d"))) == ("leased" if is_tracked else "entered")
         await again.keep()
@@ -312,3 +322,56 @@ async def test_i12_consumer_whose_ticket_is_lost_gets_a_hold(api, is_tracked, ha
                 await (settled(api.tenant) if has_kept else eventually(got.lease.lost.is_set))
     assert holds(api, upload) == ["keep-refused" if has_kept else "holder-refused"]
     assert not is_kept(api, upload), "an unknown ticket grants nothing"
+
+
+async def test_i14_keep_without_a_session_names_its_target(api):
+    cleanup = garbagetruck.Cleanup("media", key="ours/named")
+    await api.admin.acquire("earlier", ttl=600, cleanup=cleanup)
+    backup = backup_of(api)
+    await api.admin.resources.forget("earlier", force=True, reason="as if it had been cleaned")
+    await api.admin.release(await api.admin.acquire("later", ttl=600, cleanup=cleanup), keep_resource=True)
+    restore(api, backup)
+    await settled(api.admin)
+    assert holds(api, "earlier") == ["holder-refused"]
+
+
+async def test_i14_keep_waits_for_its_lost_namespace(api):
+    backup = backup_of(api)
+    await api.admin.namespaces.set("team")
+    team = api.admin.in_namespace("team")
+    async with team.temp_file("s3://media/ours/") as thing:
+        await thing.keep()
+    restore(api, backup)
+    await api.admin.members()
+    await eventually(lambda: ("garbagetruck.v1.TemporaryService/Keep", "NOT_FOUND") in api.tally.finished)
+    await api.admin.namespaces.set("team")
+    await eventually(lambda: is_kept(api, thing))
+
+
+async def test_i17_untracked_temporary_thing_is_not_permanent_while_its_maker_may_return(api):
+    api.bucket.objects.add(f"ours/{DRAWN}")
+    await api.admin.sessions.open(holder="maker", ttl=600)
+    restore(api, backup_of(api))
+    await api.admin.cleanups.resume(all_namespaces=True)
+    async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=1) as hasty:
+        assert (await outcome(hasty.use(f"s3://media/ours/{DRAWN}"))).startswith("OWNER_UNKNOWN")
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 600_002)
+    assert await outcome(api.admin.use(f"s3://media/ours/{DRAWN}")) == "entered"
+
+
+async def test_i13_keep_that_comes_after_the_deletion_is_refused(api, caplog):
+    lease = await api.admin.acquire("late", ttl=600, cleanup=garbagetruck.Cleanup("media", key="ours/late"))
+    backup = backup_of(api)
+    await api.admin.release(lease, keep_resource=True)
+    late, api.admin.keeps.latest = api.admin.keeps.latest, OrderedDict()
+    restore(api, backup)
+    await api.admin.cleanups.resume(all_namespaces=True)
+    for _ in range(2):
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 700_000)
+    api.gateway.apply(ReportCleanup("default", "late", claim(api, "late").token, ReportResult.DONE))
+    async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=10) as truck:
+        truck.keeps.latest = late
+        truck.keeps.watch_blocking()
+        await settled(truck)
+    assert "it was cleaned after the restore" in caplog.text
+    assert not api.gateway.machine.is_kept("s3:/media/media/ours/late")

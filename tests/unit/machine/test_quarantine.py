@@ -171,6 +171,14 @@ def test_i14_kept_name_covers_the_targets_that_its_maker_brings_back(log):
     refused(log.one(replace(keeping, name="old")), Reason.TARGET_IN_USE)
 
 
+def test_i14_keep_of_an_earlier_generation_covers_the_target_of_the_lost_one(log):
+    generation = log.resource("old").generation
+    restore(log)
+    accepted(log.one(KeepTarget(log.at_ms, "default", "reader", "old", file("old"), generation)), TargetKept)
+    orphan(log, "old", cleanup=file("second"), lost_generation=generation + 9)
+    assert log.machine.is_kept(file("second").target)
+
+
 def test_i14_unkept_resource_shows_that_the_backup_lacked_its_keep(log):
     token = log.resource("old").generation
     restore(log)
