@@ -5,7 +5,7 @@
 "use strict";
 
 const { setTimeout: sleep } = require("node:timers/promises");
-const { call, chunks, warn } = require("./calls");
+const { call, chunks, later, warn } = require("./calls");
 const { heard, retryDelayMs } = require("./connection");
 const { isLasting, isTooOld } = require("./error");
 
@@ -36,10 +36,14 @@ function noteKeep(name, request, incarnation = 0) {
   if (incarnation < heard.incarnation) repeatKeeps();
 }
 
-/** For a lease that the client knows only by its id. If the look-up fails, the keep is not repeated. */
-async function noteKeepOf(leaseId) {
-  const { lease } = (await call("LeaseService.GetLease", { leaseId })).message;
-  noteKeep(lease.resource, { earlierToken: lease.fencingToken, earlierLeaseId: leaseId });
+/** For a lease that the client knows only by its id. */
+async function noteKeepOf(leaseId, failures = 0) {
+  try {
+    const { lease } = (await call("LeaseService.GetLease", { leaseId })).message;
+    noteKeep(lease.resource, { earlierToken: lease.fencingToken, earlierLeaseId: leaseId });
+  } catch (error) {
+    if (error.kind !== "refused") later(failures, (count) => noteKeepOf(leaseId, count));
+  }
 }
 
 /** The `KeepRequest` that repeats the keep of a lease. */
