@@ -243,7 +243,7 @@ def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
     reports = [(status.node_id, space) for status in heard for space in status.spaces]
     for title, space in merged(reports):
         free, floor, trash = space.free_bytes, space.floor_bytes, space.trash_bytes
-        is_purged_in_time = 0 < floor <= 2 * free
+        is_purged_in_time = 0 < floor <= 2 * free and not space.purge_problem
         room = free + (trash or 0) if is_purged_in_time else free
         left = f"{title} has {format_bytes(free)} of {format_bytes(space.total_bytes)} free"
         remedy = "free some space, or enlarge its disk"
@@ -255,16 +255,16 @@ def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
             text = f"{left}, and purging its trash cannot bring it back to its floor of {format_bytes(floor)}; {remedy}"
             yield Critical(text) if is_full else text
         elif is_full:
-            purge = (
-                f"erase the {format_bytes(trash)} in its trash (`garbagetruck trash purge --help`), " if trash else ""
-            )
+            purge = ""
+            if trash and not space.purge_problem:
+                purge = f"erase the {format_bytes(trash)} in its trash (`garbagetruck trash purge --help`), "
             yield Critical(f"{left}, so it is nearly full; {purge}{remedy}")
     for title, space in merged(each for each in reports if each[1].purge_problem):
         yield f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
 
 
 def _lacks_inodes(space: Space) -> bool:
-    is_purged = space.floor_bytes > 0 and space.trash_entries > 0
+    is_purged = space.floor_bytes > 0 and space.trash_entries > 0 and not space.purge_problem
     return space.free_inodes < space.total_inodes * (PURGED_INODES_SHARE_MIN if is_purged else FREE_SHARE_MIN)
 
 
@@ -374,7 +374,7 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
     def command(verb: str, hold_id: str) -> str:
         return f"garbagetruck resource {verb} -n {name} --hold {hold_id}"
 
-    if number := usage.refused_holds - usage.refused_keeps:
+    if number := usage.refused_leases:
         text = (
             f"namespace {name} keeps {counted(number, 'resource')} whose holders were refused; remove the hold "
             f"{REFUSED_HOLD} once the holders have their leases back"
@@ -389,7 +389,8 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
             f"permanent; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing --keep-resource "
             "-- true`, which removes the hold"
         )
-        yield Notice(Wait.HOLDER_REFUSED, text, command("list", KEEP_REFUSED_HOLD), namespace=name)
+        look = command("list", KEEP_REFUSED_HOLD)
+        yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name, severity=Severity.CRITICAL)
 
 
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:

@@ -72,7 +72,7 @@ def status(
         has_access = any(node["access"] for node in shown["nodes"])
         if invocation.output is not Output.NAME:
             access = _access(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
-            say("\n".join(map(printable, (*_summary(shown), *_room(found), *access))))
+            say("\n".join(map(printable, (_headline(shown, found), *_summary(shown), *_room(found), *access))))
         print_rows(invocation.output, shown["nodes"], (*COLUMNS, *(ACCESS_COLUMNS if has_access else ())), "id")
     for warning in shown["warnings"]:
         mark = CRITICAL if warning in found.critical_warnings else ""
@@ -123,7 +123,7 @@ def _causes(cleanup: shapes.Fields) -> list[str]:
     return [kind.replace("_", " ") for kind in dict.fromkeys(kinds)]
 
 
-def _headline(shown: shapes.Fields) -> str:
+def _headline(shown: shapes.Fields, found: ClusterStatus) -> str:
     health = "healthy" if shown["healthy"] else "degraded"
     if causes := _causes(shown["cleanup"]):
         held = f"cleanups are held back ({', '.join(causes)})"
@@ -131,12 +131,15 @@ def _headline(shown: shapes.Fields) -> str:
         health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
     elif any(each["severity"] != "info" for each in shown["cleanup"]["overdue"]):
         health += ", cleanups are late"
-    return f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
+    line = f"cluster {shown['cluster_id']}: {health}, leader {shown['leader'] or 'none'}, term {shown['term']}"
+    is_critical = found.critical_warnings or any(
+        each["severity"] == "critical" for each in shown["cleanup"]["held_back"]
+    )
+    return f"{line}; something is critical" if is_critical else line
 
 
 def _summary(shown: shapes.Fields) -> Iterator[str]:
     cleanup = shown["cleanup"]
-    yield _headline(shown)
     yield from _notices("held back", cleanup["held_back"]) if cleanup["held_back"] else _of_older_node(cleanup)
     yield from _notices("finds nothing", cleanup["finds_nothing"])
     yield from _overdue([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])

@@ -248,8 +248,11 @@ class HandlerRegistry:
 
     def search_spelling(self, text: str) -> str:
         """A target or a file's path that somebody searches for, as the cluster spells it."""
+        if text.startswith(("/", "file:")):
+            text = re.sub("//+", "/", text.replace("file://localhost/", "file:/", 1))
         scheme = "file:" if text.startswith("/") else ""
-        found = (each.spelled(scheme + text).removeprefix(scheme) for each in self._comparisons.values())
+        within = f"{scheme}{text}/"  # with the slash, a root's own path is respelled too
+        found = (each.spelled(within).removeprefix(scheme)[:-1] for each in self._comparisons.values())
         return next((each for each in found if each != text), text)
 
     def own_spelling(self, name: str, target: str) -> str:

@@ -114,6 +114,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
         state.resource_totals,
         state.refused_holds,
         state.refused_keeps,
+        state.refused_leases,
         state.blocked.counts,
         state.unkeepings.counts,
     ):

@@ -109,7 +109,8 @@ class NamespaceUsage:
     dead_letters: int
     brake_missing_holders: int
     refused_keeps: int = 0
-    """The part of the next whose keep was refused."""
+    refused_leases: int = 0
+    """The parts of the next that have `KEEP_REFUSED_HOLD` and `REFUSED_HOLD`. A resource can be in both."""
     refused_holds: int = 0
     """Resources without a lease that are held because their holder was refused."""
     keeps: int = 0
@@ -860,6 +861,7 @@ class Queries:
             brake_missing_holders=len(state.brake_missing.get(name, ())),
             refused_holds=state.refused_holds[name],
             refused_keeps=state.refused_keeps[name],
+            refused_leases=state.refused_leases[name],
             keeps=state.keeps.counts[name],
             contains_kept=state.blocked.counts[name],
         )

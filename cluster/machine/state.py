@@ -43,6 +43,7 @@ from garbagetruck.cluster.machine.model import (
     LIVE,
     ORPHANED,
     REFUSAL_HOLDS,
+    REFUSED_HOLD,
     SHORT_CLAIM_MS_MAX,
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
@@ -403,7 +404,8 @@ class State:
         """By namespace and state."""
         self.held_orphans = 0
         self.refused_keeps: Counter[str] = Counter()
-        """The part of the next whose keep was refused."""
+        self.refused_leases: Counter[str] = Counter()
+        """The parts of the next that have `KEEP_REFUSED_HOLD` and `REFUSED_HOLD`. A resource can be in both."""
         self.refused_holds: Counter[str] = Counter()
         """Namespace -> how many resources without a lease have one of the `REFUSAL_HOLDS`."""
         self.resource_totals: dict[str, int] = defaultdict(int)
@@ -666,10 +668,10 @@ class State:
     def _count_held(self, resource: Resource, change: int) -> None:
         if not resource.leases:
             self.held_orphans += change
-            self.refused_holds[resource.namespace] += change * any(each.id in REFUSAL_HOLDS for each in resource.holds)
-            self.refused_keeps[resource.namespace] += change * any(
-                each.id == KEEP_REFUSED_HOLD for each in resource.holds
-            )
+            ids = {each.id for each in resource.holds}
+            self.refused_holds[resource.namespace] += change * (not ids.isdisjoint(REFUSAL_HOLDS))
+            self.refused_keeps[resource.namespace] += change * (KEEP_REFUSED_HOLD in ids)
+            self.refused_leases[resource.namespace] += change * (REFUSED_HOLD in ids)
 
     def _unready(self, resource: Resource) -> None:
         if resource.holds:

@@ -240,8 +240,8 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is almost full: new leases are refused"
           description: Renewals and releases go on. Free some space; no restart is needed.
-      # The trash counts as free while a floor purges it in time, that is, while at least half of the floor is free.
-      # A floor also keeps 5% of the inodes free, so the same holds for them.
+      # The trash counts as free while a floor purges it in time, that is, while at least half of the floor is free
+      # and no purge fails. A floor also keeps 5% of the inodes free, so the same holds for them.
       - alert: GarbageTruckStoreAlmostFull
         expr: >-
           min by (job, handler, store) (
@@ -249,11 +249,13 @@ groups:
             unless (
               (garbagetruck_store_free_bytes + garbagetruck_trash_bytes) / garbagetruck_store_size_bytes >= 0.1
               and (garbagetruck_store_floor_bytes > 0) <= 2 * garbagetruck_store_free_bytes
+              unless max_over_time(garbagetruck_trash_purge_failing[2m]) == 1
             )
             or garbagetruck_store_free_inodes / (garbagetruck_store_size_inodes > 0) < 0.1
             unless (
               garbagetruck_store_free_inodes / garbagetruck_store_size_inodes >= 0.025
               and garbagetruck_store_floor_bytes > 0 and garbagetruck_trash_entries > 0
+              unless max_over_time(garbagetruck_trash_purge_failing[2m]) == 1
             )
           )
         for: 5m

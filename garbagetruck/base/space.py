@@ -47,7 +47,8 @@ def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:
         early = sum(each.purged_early for each in alike.values())
         early_ms = max(each.purged_early_wall_ms for each in alike.values())
         shown = replace(shown, purged_early=early, purged_early_wall_ms=early_ms, purges_failed=failed)
-        yield title, replace(shown, free_bytes=fullest.free_bytes, free_inodes=free_inodes)
+        problem = shown.purge_problem or max(each.purge_problem for each in alike.values())
+        yield title, replace(shown, free_bytes=fullest.free_bytes, free_inodes=free_inodes, purge_problem=problem)
 
 
 def _is_alike(one: Space, other: Space) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from garbagetruck.base import history as words
-from garbagetruck.base.moments import MomentError, parse_moment_ms
+from garbagetruck.base.moments import FORMS, MomentError, parse_moment_ms
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import next_page_token
@@ -23,7 +23,9 @@ from garbagetruck.v1 import cleanup_pb2, event_pb2, history_pb2, resource_pb2
 SEARCH_S_MAX = 5.0
 GLANCE_S_MAX = 0.5
 """How long other pages search the history."""
-WHOLE_DAY = re.compile(r"today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2}", re.IGNORECASE)
+WHOLE_DAY = re.compile(r"today|yesterday|[0-9]{4}-?[0-9]{2}-?[0-9]{2}", re.IGNORECASE)
+MISREAD = re.compile(rf"(?:{WHOLE_DAY.pattern})[+-].*|[0-9]{{4}}-?w[0-9-]{{2,}}", re.IGNORECASE)
+"""The offset of a day would be read as its time, and a week as its first moment."""
 LABELS = {
     "target": "Path contains",
     "name_prefix": "Name begins with",
@@ -112,8 +114,9 @@ def _period(visit: Visit) -> tuple[int, int]:
     """Its ends include whole seconds, as pages show them. A day without a time ends it with that day. 0: no bound."""
     now, read = dt.datetime.now(dt.UTC), {}
     for name in "since", "until":
+        if MISREAD.fullmatch(typed := visit.get(name).strip()):
+            raise invalid(name, f"an offset needs a time, and weeks are not read; write it as in {FORMS}")
         try:
-            typed = visit.get(name).strip()
             read[name] = max(1_000, parse_moment_ms(typed, now) // 1_000 * 1_000) if typed else 0
         except MomentError as error:
             raise invalid(name, str(error)) from None

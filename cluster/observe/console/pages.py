@@ -3,18 +3,19 @@
 import asyncio
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from aiohttp import web
 
+from garbagetruck.base.plurals import counted
 from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import EndedBy, Wait, ended_by
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import ended
-from garbagetruck.cluster.observe.console.rendering import link, word
+from garbagetruck.cluster.observe.console.rendering import link, moment, word
 from garbagetruck.cluster.observe.console.visit import ANSWER_WAIT_S, GLANCE_ROWS_MAX, ROWS_MAX, Context, Visit, sizes
 from garbagetruck.v1 import event_pb2, resource_pb2
 
@@ -30,7 +31,10 @@ NOTICES = {
     Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
     Wait.RESTORED: ("The cluster was restored", "What waits is safe. Let your programs lease again what they use."),
-    Wait.PAUSED: ("Cleanups are paused", "No deletion begins there until somebody resumes."),
+    Wait.PAUSED: (
+        "Cleanups are paused",
+        "No cleanup begins there until somebody resumes. A trash can still be purged.",
+    ),
     Wait.BREAKER: (
         "A handler keeps failing",
         "Its targets stay. Mend the cause, and the cleanups go on by themselves.",
@@ -56,6 +60,7 @@ NOTICES = {
 }
 """By `CleanupNotice.kind`: its title; and what it means for the data, and what to do."""
 OF_BRAKES, OF_HANDLERS = ended_by(EndedBy.BRAKE), ended_by(EndedBy.HANDLER)
+ALSO_WARNINGS = (Wait.UNKNOWN_HANDLER, Wait.HANDLER_DISABLED)
 ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
 ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
 LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
@@ -146,7 +151,7 @@ WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE
 
 def problems(status: Any) -> list[Problem]:
     """What is wrong according to a `ClusterStatus`, the worst first."""
-    told = [each for each in cleanup_problems(status.cleanup) if each.kind != Wait.UNKNOWN_HANDLER]  # also a warning
+    told = [each for each in cleanup_problems(status.cleanup) if each.kind not in ALSO_WARNINGS]
     return sorted(cluster_problems(status) + told, key=_rank)
 
 
@@ -208,11 +213,12 @@ async def now(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
     since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
-    found, late = problems(status), overdue(status.cleanup)
+    roots = sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes)
+    found, late = [*problems(status), *_early_purges(roots)], overdue(status.cleanup)
     ranked: list[Problem | Overdue] = [*found, *late]
     return {
         "status": status,
-        "roots": sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes),
+        "roots": roots,
         "problems": found,
         "overdue": late,
         "worst": min(ranked, key=_rank, default=None),
@@ -228,7 +234,18 @@ def _spaces(status: Any) -> Iterator[tuple[str, Space]]:
         for each in node.spaces:
             figures = each.free_bytes, each.total_bytes, each.floor_bytes, each.trash_entries
             trash_bytes = each.trash_bytes if each.HasField("trash_bytes") else None
-            yield node.id, Space(each.handler, each.store, *figures, trash_bytes)
+            space = Space(each.handler, each.store, *figures, trash_bytes, purged_early=each.purged_early)
+            yield node.id, replace(space, purged_early_wall_ms=each.purged_early_wall_ms)
+
+
+def _early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
+    """A floor is meant to do this, so it is no warning."""
+    meaning = "They cannot be restored, whatever time their rows give."
+    for title, each in roots:
+        if each.purged_early:
+            when = f" (last at {moment(each.purged_early_wall_ms)})" if each.purged_early_wall_ms else ""
+            text = f"{title}: {counted(each.purged_early, 'thing')} purged early for lack of space{when}"
+            yield Problem("note", "A trash was purged early", text, "/history", "Show the history", meaning)
 
 
 async def cleanups(visit: Visit) -> Context:

@@ -176,3 +176,24 @@ def test_digest_covers_places_and_the_trash():
 
     assert digest() == digest(store_id="") == digest(directories=True)
     assert len({digest(), digest("/b"), digest(trash="7d")}) == 3
+
+
+@pytest.mark.parametrize(
+    ("typed", "searched"),
+    [
+        ("/b/x", "/a/x"),
+        ("/b", "/a"),
+        ("/b/", "/a/"),
+        ("/b2", "/b2"),
+        ("//b//x", "/a/x"),
+        ("file:///b/x", "file:/a/x"),
+        ("file://localhost/c/x", "file:/c/x"),
+        ("key//x", "key//x"),
+        ("", ""),
+    ],
+)
+def test_search_takes_the_usual_spellings_of_a_path(tmp_path, typed, searched):
+    settings = HandlerSettings(name="h", kind="file", options={"roots": [str(tmp_path)]})
+    registry = build_registry([settings], run_blocking=run_directly)
+    registry.take_comparisons({"h": compare("h", {"h": (root("/b"),)}, recorded(h=[root("/a")]))}, (), recorded={"h"})
+    assert registry.search_spelling(typed) == searched

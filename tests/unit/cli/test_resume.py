@@ -51,3 +51,14 @@ async def test_status_tells_how_to_keep_what_was_meant_to_stay(restored, monkeyp
     assert await process.wait() == 0
     assert restored.gateway.machine.is_kept("file:/old")
     assert "keep-refused" not in await output_of(restored, "status")
+
+
+@pytest.mark.parametrize("keeps", [[True], [False], [False, True]])
+async def test_each_hold_of_a_refusal_has_a_critical_notice(restored, keeps):
+    for keep in keeps:
+        restored.gateway.apply(NoteRefusal(restored.gateway.clock_ms, "default", "", keep=keep, lost=("old",)))
+    notices = (await fields(restored, "status"))["cleanup"]["held_back"]
+    told = [re.search(r"--hold (\S+)", each["look"])[1] for each in notices if each["severity"] == "critical"]
+    assert told == ["keep-refused" if keep else "holder-refused" for keep in keeps]
+    assert restored.gateway.machine.summary().held_refused == 1
+    assert "; something is critical\n" in await output_of(restored, "status")

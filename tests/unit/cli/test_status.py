@@ -157,6 +157,22 @@ async def test_a_full_store_warns_once_and_stays_healthy(api, free, floor, trash
     assert [warning in each and "(n1, n2, n3)" in each for each in warnings] == ([True] if warning else [])
 
 
+@pytest.mark.parametrize(("free", "end"), [(0, "; something is critical"), (15, "")])
+async def test_first_line_tells_of_a_critical_warning(api, free, end):
+    report(api, "n1", spaces=(Space("file", "uploads", free, 100, 20, trash_bytes=0),))
+    said = await output_of(api, "status --strict")
+    assert ("Warning" in said, f": healthy, leader n1, term 1{end}\n" in said) == (True, True)
+
+
+@pytest.mark.parametrize(("free", "inodes", "told"), [(4, 50, "nearly full; free some space"), (50, 4, "inodes free")])
+async def test_trash_whose_purges_fail_is_no_room(api, free, inodes, told):
+    space = Space("file", "uploads", free, 100, 5, 1, 40, free_inodes=inodes, total_inodes=100)
+    report(api, "n1", "n2", spaces=(space,))
+    assert "Warning" not in await output_of(api, "status")
+    report(api, "n2", spaces=(replace(space, purge_problem="a: Permission denied"),))
+    assert [told in each for each in (await output_of(api, "status")).splitlines() if "[critical]" in each] == [True]
+
+
 async def test_bytes_add_up_beyond_the_listed_rows(api, monkeypatch):
     assert "removed:" not in await output_of(api, "status")
     rows = [Removed(f"tenant-{number}", "file", MIB, 2 * MIB, 1) for number in range(300)]

@@ -101,10 +101,11 @@ def store(free, *, floor=0, trash=0, failing="0+0x60"):
     return {f"garbagetruck_{name}{labels}": each for name, each in (series | {"trash_purge_failing": failing}).items()}
 
 
-def inodes(free, *, size=100, floor=0, trash_entries=0):
+def inodes(free, *, size=100, floor=0, trash_entries=0, failing="0+0x60"):
     labels = '{job="prod",instance="n0",handler="file",store="uploads"}'
     counts = {"store_free_inodes": free, "store_size_inodes": size, "trash_entries": trash_entries}
-    return store(50, floor=floor) | {f"garbagetruck_{name}{labels}": f"{each}+0x60" for name, each in counts.items()}
+    series = {f"garbagetruck_{name}{labels}": f"{each}+0x60" for name, each in counts.items()}
+    return store(50, floor=floor, failing=failing) | series
 
 
 def overdue(leads=1, **ages):
@@ -195,6 +196,9 @@ def calls(code, values="0+50x60", *, reason="", method="Acquire", kind="unary"):
         (store(9, trash=50), ["StoreAlmostFull"]),
         (store(9, trash=None), ["StoreAlmostFull"]),
         (store(4, floor=5, trash=50), []),
+        (store(4, floor=5, trash=50, failing="1 1 0 " * 20), ["StoreAlmostFull", "PurgesFail"]),
+        (store(4, floor=5, trash=50, failing="0+0x39 1 1 0+0x19"), []),
+        (inodes(4, floor=5, trash_entries=7, failing="1+0x60"), ["StoreAlmostFull", "PurgesFail"]),
         (store(1, floor=5, trash=50), ["StoreAlmostFull"]),
         (store(5, floor=5, trash=2), ["StoreAlmostFull"]),
         (store(15, floor=20, trash=1), ["StoreBelowFloor"]),

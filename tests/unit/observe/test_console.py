@@ -301,4 +301,4 @@ async def test_page_takes_under_300_ms_cpu_at_500k_leases(site):
 async def test_i13_pages_show_trash_deadline(site):
     await trashed(site.api, "reel.txt", 1_800_000_000_000)
     for path in ("/r/default/reel.txt", "/events", "/resources?q=reel"):
-        assert "in the trash until 2027-01-15 08:00:00" in (await site.get(path)).text, path
+        assert "moved to the trash there at most until 2027-01-15 08:00:00" in (await site.get(path)).text, path

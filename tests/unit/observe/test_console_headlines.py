@@ -6,6 +6,7 @@ import shlex
 
 import pytest
 
+from garbagetruck.base.space import Space
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import OpenBreaker, PauseCleanups, ReportCleanup
@@ -95,7 +96,22 @@ async def test_first_page_says_nothing_twice(site):
     shown = Page(page, page.body.partition("<main")[2].partition('class="tiles"')[0]).text
     sentences = [each.strip() for each in re.split(r"[.:] ", shown)]
     assert (shown.count(headline(page)[1]), shown.count("needs attention") <= 1) == (1, True)
-    assert sentences.count("No deletion begins there until somebody resumes") == 1
+    assert sentences.count("No cleanup begins there until somebody resumes") == 1
+    assert "A trash can still be purged" in shown
+
+
+async def test_first_page_tells_of_early_purges(site):
+    space = Space("file", "up", 50, 100, 5, purged_early=11, purged_early_wall_ms=1_800_000_000_000)
+    site.api.peers.own = lambda: a_node(spaces=(space,))
+    page = await site.get("/")
+    assert "11 things purged early for lack of space (last at 2027-01-15 08:00:00)" in page.text
+    assert (ranks(page), headline(page)[0]) == (["info"], "note")
+
+
+async def test_disabled_handler_has_one_notice(site):
+    site.api.peers.own = lambda: a_node(disabled_handlers=(("file", "its root is read-only"),))
+    assert (await site.get("/")).text.count("its root is read-only") == 1
+    assert "its root is read-only" in (await site.get("/cleanups")).text
 
 
 async def test_overdue_things_are_shown_by_namespace_and_reason(site):

@@ -51,6 +51,7 @@ async def test_filters(site, recorded):
         ({"target": " /files/dir/within.txt "}, ["dir"]),
         ({"since": "2020-01-01 12:00:10", "until": "2020-01-01 12:00:10 UTC"}, ["ab"]),
         ({"since": "2020-01-01T13:00:15+01:00", "until": "2020-01-01"}, ["x", "dir"]),
+        ({"until": "20200101"}, ["x", "dir", "ab", "a"]),
         ({"since": "2 days ago"}, []),
     ):
         assert names(await site.get(f"/history?{urlencode(query)}")) == expected, query
@@ -74,6 +75,11 @@ async def test_i13_empty_answer_shows_reach_and_gaps(site, recorded):
         assert "may lack cleanups from 2020-01-01 12:00:01 to 2020-01-01 12:00:03: lost" in text
 
 
+async def test_i13_empty_answer_tells_how_to_find_a_file_of_a_worker(site, recorded):
+    await recorded.add(row("a"))
+    assert "search for its path within the worker's root" in (await site.get("/history?target=/scratch/x")).text
+
+
 async def test_i13_partial_search_does_not_say_that_nothing_matches(site, recorded, monkeypatch):
     monkeypatch.setattr(history, "SEARCH_S_MAX", 1e-9)
     await recorded.add(row("wanted"), *(row(f"r{number}", 1) for number in range(1_100)))
@@ -91,6 +97,9 @@ async def test_i13_partial_search_does_not_say_that_nothing_matches(site, record
     [
         ("since=3+months", "Since: '3 months' is not a time; write it as in 2h (ago)"),
         ("until=9999-12-31T23:59-23:00", "Until: '9999-12-31T23:59-23:00' is not a time"),
+        ("since=2026-12-29%2B01:00", "Since: an offset needs a time"),
+        ("until=today-05:00", "Until: an offset needs a time"),
+        ("until=2026-W01", "weeks are not read"),
         ("since=1h&until=2h", "swap them"),
         ("ns=typo", "Namespace: no namespace 'typo'"),
         ("ns=a:b", "Namespace: "),
@@ -99,7 +108,7 @@ async def test_i13_partial_search_does_not_say_that_nothing_matches(site, record
         ("after=x", "The link to this page: "),
         ("later=x", "The link to this page: "),
     ],
-    ids=range(9),
+    ids=range(12),
 )
 @pytest.mark.usefixtures("recorded")
 async def test_bad_input_names_its_field_and_keeps_the_form(site, query, said):
