@@ -8,13 +8,13 @@ Invariants:
 - A brake counts holders, not leases, and only expiries. One crashed service with ten thousand leases does not engage
   it; a network cut does.
 - A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
-- Once a holder has lost a lease, those with an `overdue` session count as missing, too. They would have lost theirs.
+- Once a holder has lost a lease, those that are `overdue` or miss their heartbeats count as missing, too.
 - Replacements never count against silent holders: they neither keep a brake off, nor end it.
 - A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
 - An open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
 """
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from itertools import islice, takewhile
 from math import ceil
 from typing import NamedTuple, TypeVar
@@ -194,7 +194,9 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     with_leases = sum(holders.get(name, 0) for name in recent)
     silent = _silent(state) if scope == FLEET else 0
     twice_max = sum(_lost_with_leases_max(state, name) for name in recent)
-    overdue = {name: state.overdue.holders.get(name, ()) for name in recent}
+    overdue = {
+        name: state.overdue.holders.get(name, ()) if scope == FLEET else _unheard(state, name) for name in recent
+    }
     missing_max = lost + silent + sum(map(len, overdue.values()))
     known_min = lost + max(0, with_leases - twice_max)
     may_be_enough = _too_many(settings, missing_max, known_min - min(missing_max, len(state.arrivals)))
@@ -222,6 +224,19 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
         state.brake_missing.setdefault(scope, dict.fromkeys(holder for _, holder in missing))
     _store(state, scope, reason, known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED if scope == FLEET else EventType.BRAKE_ENGAGED, scope, detail=reason)
+
+
+def _unheard(state: State, name: str) -> Collection[str]:
+    """The holders that are about to lose leases. In a large namespace, the fleet's brake estimates the silent ones."""
+    overdue = state.overdue.holders.get(name, ())
+    if not state.features.departures or state.session_tokens.counts.get(name, 0) > SESSIONS_SAMPLED_MAX:
+        return overdue
+    sessions = [session for _, session in state.sessions.at_each(state.session_tokens.after(name, 0))]
+    heard = {each.holder for each in sessions if SILENT_SHARE * (each.deadline_ms - state.clock_ms) >= each.ttl_ms}
+    at_risk = (
+        each for each in sessions if each.id in state.leases_by_session and not departures.is_closed(state, each)
+    )
+    return {*overdue, *(each.holder for each in at_risk if each.holder not in heard)}
 
 
 def _count_lost_with_leases(state: State, name: str) -> int:
@@ -296,23 +311,13 @@ def end_if_over(state: State, scope: str) -> None:
 
 
 def _are_replaced(state: State, scope: str, since_ms: int, missing: int) -> bool:
-    """Whether all missing holders have exited, and about as many renew as before.
-
-    In a rolling deployment the known holders include replacements. So one for each missing holder is enough, too.
-    """
+    """Whether all missing holders have exited, and with their replacements about as many renew as before."""
     if not all(departures.has_exited(state, key) for key in _missing(state, scope)):
         return False
-    if scope == FLEET:
-        assert state.fleet is not None, "it is engaged"
-        known, names = (
-            state.fleet.known_holders,
-            [each.name for each in state.namespaces.values() if each.brake.enabled],
-        )
-    else:
-        known, names = state.namespaces[scope].brake_known_holders, [scope]
-    needed = min(missing, ceil(REPLACED_SHARE * known))
-    renewing = (holder for name in names for holder in departures.renewing(state, name, since_ms))
-    return len(list(islice(renewing, needed))) == needed
+    fleet = state.fleet if scope == FLEET else None
+    known = state.namespaces[scope].brake_known_holders if fleet is None else fleet.known_holders
+    needed = max(1, missing - (known - ceil(REPLACED_SHARE * known)))
+    return departures.count_replaced(state, _missing(state, scope), since_ms) >= needed
 
 
 def _missing(state: State, scope: str) -> Iterable[HolderKey]:

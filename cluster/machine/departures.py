@@ -10,7 +10,8 @@ Invariants:
 - Nothing here engages or releases a brake.
 """
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -22,6 +23,8 @@ from garbagetruck.cluster.machine.state import State
 
 ROLLOUT_MS = 600_000
 """A holder that arrived at most this long before another was last heard may be its replacement."""
+CLOSE_SHOWN_TTL_MS_MAX = 60_000
+"""With a longer TTL, the close of a stream may be too long after a heartbeat to show an exit."""
 
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
@@ -48,7 +51,7 @@ def note_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
     return Acknowledged()
 
 
-def _is_closed(state: State, session: Session) -> bool:
+def is_closed(state: State, session: Session) -> bool:
     """Every renewal moves the deadline, also one by a stream or by a restore."""
     stream = state.streams.get(session.id)
     return stream is not None and stream.is_closed and stream.heard_ms + session.ttl_ms == session.deadline_ms
@@ -57,7 +60,7 @@ def _is_closed(state: State, session: Session) -> bool:
 def note_session_end(state: State, session: Session, heard_ms: int) -> None:
     """Keep the verdict on its stream until its leases are swept."""
     if (stream := state.streams.get(session.id)) is not None:
-        state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=_is_closed(state, session)))
+        state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=is_closed(state, session)))
 
 
 # -- Missing holders ---------------------------------------------------------------------------------------------------
@@ -73,6 +76,8 @@ def note_loss(state: State, lease: Lease) -> int | None:
     ended_ms = state.draining[lease.session_id].ended_ms if lease.session_id else lease.deadline_ms
     heard_ms = ended_ms - lease.ttl_ms if stream is None else stream.heard_ms
     note_silence(state, key, heard_ms, has_stream=stream is not None)
+    if stream is not None and lease.ttl_ms <= CLOSE_SHOWN_TTL_MS_MAX and not losses(state, key[0]).had_stream:
+        state.losses.put(key[0], replace(losses(state, key[0]), had_stream=True))
     return heard_ms
 
 
@@ -88,8 +93,8 @@ def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: boo
     old = losses(state, name)
     if _is_recent(state, old):
         after_ms = max(min(after_ms, old.newcomers_after_ms), heard_ms - ROLLOUT_MS)
-        has_stream |= old.had_stream
-    if (new := replace(old, silent_ms=state.clock_ms, newcomers_after_ms=after_ms, had_stream=has_stream)) != old:
+    had_stream = old.had_stream and (_is_recent(state, old) or name in state.brake_missing or bool(state.fleet_missing))
+    if (new := replace(old, silent_ms=state.clock_ms, newcomers_after_ms=after_ms, had_stream=had_stream)) != old:
         state.losses.put(name, new)
 
 
@@ -147,11 +152,33 @@ def newcomers(state: State, names: list[str]) -> int:
     )
 
 
-def renewing(state: State, name: str, since_ms: int) -> Iterator[str]:
+def count_replaced(state: State, missing: Iterable[HolderKey], since_ms: int) -> int:
+    """How many of these holders have a replacement: one that arrived later than they, lately, and renews.
+
+    A holder that was there before is none. It shows nothing of those that a proxy's crash has cut off.
+    """
+
+    def arrival_ms(key: HolderKey) -> int:
+        return state.arrivals[key].at_ms if key in state.arrivals else 0
+
+    arrivals_ms: dict[str, list[int]] = defaultdict(list)
+    for key in missing:
+        arrivals_ms[key[0]].append(max(arrival_ms(key), since_ms - ROLLOUT_MS))
+    count = 0
+    for name, waiting_ms in arrivals_ms.items():
+        waiting_ms.sort(reverse=True)
+        for at_ms in sorted(arrival_ms((name, holder)) for holder in _renewing(state, name, since_ms)):
+            if waiting_ms and waiting_ms[-1] < at_ms:
+                waiting_ms.pop()
+                count += 1
+    return count
+
+
+def _renewing(state: State, name: str, since_ms: int) -> Iterator[str]:
     """The holders, each once, that have renewed a session after `since_ms` and still do. It need not have leases."""
     seen: set[str] = set()
     for _, session in state.sessions.at_each(state.session_tokens.after(name, 0)):
         is_heard = state.heard_ms(session) > max(since_ms, state.clock_ms - session.ttl_ms // 2)
-        if is_heard and session.holder not in seen and not _is_closed(state, session):
+        if is_heard and session.holder not in seen and not is_closed(state, session):
             seen.add(session.holder)
             yield session.holder

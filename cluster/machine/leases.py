@@ -560,7 +560,7 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
             return SessionClosed(0)  # closing is idempotent
         return refuse_ended_session(state, operation.session_id, operation.namespace)
     ending = state.leases_by_session.count(session.id)
-    if session.id in state.overdue and not operation.on_behalf:
+    if state.features.departures and brakes.listens(state, session.namespace) and not operation.on_behalf:
         brakes.note_return(state, session.namespace, session.holder)
     end_session(state, session, EndReason.RELEASED, session.deadline_ms if operation.on_behalf else 0, operation.actor)
     return SessionClosed(ending)

@@ -334,7 +334,7 @@ class Losses(Record, frozen=True):
     replaced_ms: int = 0
     """When it last ended because of them; 0: never."""
     had_stream: bool = False
-    """One of the latest silent holders had a stream, whose close would have shown an exit. Only alerts depend on it."""
+    """A silent holder lost a lease although a close of its stream would have shown an exit. Only alerts read it."""
 
 
 class EndedSession(Record, frozen=True):

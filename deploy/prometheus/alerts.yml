@@ -31,6 +31,7 @@ groups:
         expr: >-
           avg by (job) (up{job=~".*garbagetruck.*"} or (up and on (job, instance)
           last_over_time(garbagetruck_ready[1d]))) <= 0.5
+          unless max by (job) (garbagetruck_server_is_leader) == 1
         for: 3m
         labels: {severity: critical}
         annotations:

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
+from garbagetruck.cluster.machine import brakes
 from garbagetruck.cluster.machine.model import EventType
 from garbagetruck.cluster.machine.operations import NoteStreamClosed, ResumeCleanups
 from tests.support import integrity
@@ -132,6 +133,49 @@ def test_about_as_many_must_renew_as_before(newcomers, ends):
     pods.replace(newcomers, "minutes later", killed=range(10))
     assert bool(pods.ready()) is ends
     assert pods.log.machine.missing_holders("default") == (0, 0 if ends else 10)
+
+
+@pytest.mark.parametrize("namespaces", [1, 10])
+def test_i1_holders_that_were_there_before_replace_nobody(namespaces):
+    """A proxy that crashes closes the streams of pods that run on."""
+    pods = Pods(0, namespaces=namespaces)
+    pods.start(*range(20, 30), has_lease=False)
+    pods.start(*range(10))
+    pods.replace(0, "before", killed=range(10))
+    assert not pods.ready()
+
+
+def test_i1_first_of_three_long_ttls_is_held_for_the_others():
+    pods = Pods(0)
+    for number in range(3):
+        pods.start(number, ttl_ms=2 * MINUTE_MS)
+        pods.running.clear()
+        pods.log.advance(12_000)
+    for _ in range(40):
+        pods.log.advance(4_000)
+        assert not pods.ready()
+    pods.start(9)
+    assert pods.is_braked()
+    assert not pods.log.machine.cut_off_holders(), "with such a TTL a kill looks the same"
+
+
+def test_later_crash_does_not_hide_a_cut():
+    pods = Pods(3)
+    pods.replace(3, "just after", cut=range(3))
+    pods.start(50, has_stream=False)
+    pods.running.remove(50)
+    pods.run(MINUTE_MS)
+    assert pods.log.machine.cut_off_holders() == {"default": 4}
+
+
+def test_holders_in_native_calls_are_not_cut_off():
+    pods = Pods(4)
+    pods.kill(3)
+    for _ in range(10):
+        pods.cut(0, 1, 2)
+        pods.run(2 * BEAT_MS)
+    assert pods.is_braked()
+    assert not pods.log.machine.cut_off_holders()
 
 
 def test_killed_pods_with_long_ttls_replace_nobody():
@@ -301,7 +345,8 @@ def test_upgrade_frees_nothing_that_the_fleet_holds():
     assert not pods.ready()
 
 
-def test_operator_also_ends_the_wait_after_the_fleets_brake():
+def test_operator_also_ends_the_wait_after_the_fleets_brake(monkeypatch):
+    monkeypatch.setattr(brakes, "_unheard", lambda *_: ())  # as in a large namespace
     pods = Pods(0, grace_ms=0)
     for number, later_ms in enumerate([0, 500, 500, 2_000, 2_000]):
         pods.start(number, ttl_ms=TTL_MS + later_ms, has_stream=False)
