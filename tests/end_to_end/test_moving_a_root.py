@@ -85,6 +85,11 @@ def content_of(path):
     return (path / "data" if path.is_dir() else path).read_text()
 
 
+def reader_of(folder, cluster):
+    spelled = {each: f"{folder}{each}" for each in ("/srv/uploads", "/mnt/uploads", "/mnt/old")}
+    return Reader(folder, cluster.endpoints, spelled | {"accept file": "accept uploads"})
+
+
 @contextmanager
 def running(services):
     """Yield a function that waits until the services have tried some more writes, and raises what they raised."""
@@ -124,8 +129,7 @@ def test_i1_a_root_moves_while_services_write(tmp_path, path):
         mounts.bind(old, beneath)
         cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers))
         truck, line = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60)), Line(cluster)
-        spelled = {"/srv/uploads": str(old), "/mnt/uploads": str(new), "accept file": "accept uploads"}
-        reader, services = Reader(tmp_path, cluster.endpoints, spelled), Services(truck, old)
+        reader, services = reader_of(tmp_path, cluster), Services(truck, old)
         with truck.temp_file(old, grace=0) as trashed:
             trashed.path.write_text("trashed")
         until(lambda: not trashed.path.exists())
@@ -152,3 +156,40 @@ def test_i1_a_root_moves_while_services_write(tmp_path, path):
         assert line.json("status", exits=None)["warnings"] == []
         trash_command(new, "restore", trashed.path.name, in_use.path.name)
         assert [content_of(new / each.path.name) for each in (trashed, in_use)] == ["trashed", "in use"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("volume", ["own", "shared"])
+def test_i13_whoever_sees_the_old_copy_refuses_it(tmp_path, volume):
+    """Without the new mount, all see what a container or an early boot would show them."""
+    program("rsync")
+    old, new, mounts = tmp_path / "srv/uploads", tmp_path / "mnt/uploads", Mounts(tmp_path)
+    (handlers := tmp_path / "handlers.toml").write_text(HANDLERS.format(root=old))
+    left_out = ("until garbagetruck status", *(["until mount -o remount,ro"] if volume == "shared" else []))
+    with ExitStack() as stack:
+        stack.callback(mounts.take_down)
+        for point in (old if volume == "own" else old.parent, new):
+            point.mkdir(parents=True)
+            mounts.memory(point)
+        old.mkdir(exist_ok=True)
+        cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers))
+        truck, line = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=60)), Line(cluster)
+        reader = reader_of(tmp_path, cluster)
+        with truck.temp_file(old, grace=0) as thing:
+            for step in blocks(PAGE, left_out):
+                if step.heading != "Change the path":
+                    reader.run(*step.commands)
+            mounts.unmount(old)
+            if volume == "own":
+                reader.run("mount -o remount,rw /srv/uploads")
+
+        def refusals():
+            return " ".join(line.json("status", exits=None)["warnings"])
+
+        until(lambda: "old copy" in refusals() and all(each in refusals() for each in cluster.nodes))
+        with pytest.raises(garbagetruck.InvalidArgument, match="sees another folder"), truck.temp_file(old):
+            pass
+        assert [(each / thing.path.name).exists() for each in (old, new)] == [True, True]
+        mounts.bind(new, old)
+        until(lambda: not (new / thing.path.name).exists())

@@ -43,6 +43,8 @@ SEEN_FOLDER = "roots"
 """In a node's data folder: one file for each root in which the node has seen the marker. It holds the root's id."""
 _ID_FORM = re.compile(r"[0-9a-f]{32}")
 _ID_BYTES_MAX = 64
+MOVED = "moved"
+"""An operator writes this in place of an old copy's id. Running nodes would put a removed id or marker back."""
 WAIT_FOR_ID_S = 10.0
 """How long a node that is new to a marked root leaves it to the others to put a missing id back."""
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
@@ -134,6 +136,9 @@ def _read_id(real: str, folder: int) -> str:
         if look(folder, ID_FILE.encode()) is None:
             raise
         raise RootChangedError(f"{real}/{ID_FILE} cannot be read; let every user read it") from None
+    if found == MOVED:
+        remedy = "mount its new volume there, and restart the node if it keeps its mounts"
+        raise RootChangedError(f"{real} is the old copy of a root that was moved; {remedy}")
     if not _ID_FORM.fullmatch(found):
         raise RootChangedError(f"{real}/{ID_FILE} holds no id; remove it, and the nodes write it again")
     return found
