@@ -345,7 +345,7 @@ class Removal:
         if (left := look(parent, self._tombstone)) is not None:
             self._untouched = False
             table.store()
-            if (inode := self._finish(parent, left, noted)) is not None:
+            if (inode := self._finish(parent, left, table, noted)) is not None:
                 return inode
         if self._renamed or self._is_in_trash(batch, parent, table):
             return None
@@ -375,15 +375,14 @@ class Removal:
         if not call.may_proceed():
             raise StoppedError
         self._is_file = stat.S_ISREG(status.st_mode)
-        if is_partial := noted is not None and noted == self._partial_mark(
-            status
-        ):  # the trash must not take it for whole
+        is_partial = not self._is_file and noted in (self._partial_mark(), self._partial_mark(status))
+        if is_partial:  # the trash must not take it for whole
             self._untouched = False
         elif self._trash_ms:
             table.store()
             if self._move_to_trash(batch, parent, status):
                 return None
-        self._bypasses_trash = self._trash_ms > 0
+        self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         table.note(self.place.target, self._partial_mark(status) if is_partial else fingerprint(status))
         try:
             rename_no_replace(parent, name, self._tombstone)
@@ -422,7 +421,7 @@ class Removal:
             os.unlink(name, dir_fd=parent)
             self._deleted_bytes += bytes_of(status)
         else:
-            table.note(self.place.target, self._partial_mark(status))
+            table.note(self.place.target, self._partial_mark())
             try:
                 empty_tree(
                     parent, name, status.st_ino, self._device, lambda: left > 0 and self._has_turn(), note_progress
@@ -432,15 +431,22 @@ class Removal:
             if not self.call.may_proceed():
                 raise StoppedError
             os.rmdir(name, dir_fd=parent)
+            table.note(self.place.target, fingerprint(status))  # a restored cluster may repeat this for a new folder
         self._removed = self._renamed = True
 
-    def _partial_mark(self, status: os.stat_result) -> bytes:
-        """Is noted in place of the fingerprint once this cleanup has begun to empty a directory under its own name."""
-        return hashlib.blake2b(self._tombstone + fingerprint(status), digest_size=FINGERPRINT_BYTES).digest()
+    def _partial_mark(self, status: os.stat_result | None = None) -> bytes:
+        """Is noted in place of the fingerprint once this cleanup may have deleted a part of a directory.
 
-    def _finish(self, parent: int, left: os.stat_result, noted: bytes | None) -> int | None:
+        Only the mark for a rename has a `status`. The other also fits a copy, whose inodes differ: the root may move.
+        """
+        noted = self._tombstone + (b"" if status is None else fingerprint(status))
+        return hashlib.blake2b(noted, digest_size=FINGERPRINT_BYTES).digest()
+
+    def _finish(self, parent: int, left: os.stat_result, table: FenceTable, noted: bytes | None) -> int | None:
         """Finish what an earlier attempt has renamed."""
         if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_mark(left)):
+            if stat.S_ISDIR(left.st_mode) and look(parent, self.place.name) is None:
+                table.note(self.place.target, self._partial_mark())  # it may be a copy of the remains
             self._put_back(parent, "an interrupted attempt had renamed something else")
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         return self._dispose(parent, left)

@@ -162,6 +162,32 @@ async def test_i13_a_partly_removed_folder_never_reaches_the_trash(tmp_path):
         assert (await clean(successor, "folder", token=102, generation=8)).trash_until_s
 
 
+@pytest.mark.parametrize("renames", [True, False])
+async def test_i13_the_remains_of_a_folder_do_not_reach_the_trash_after_a_move(tmp_path, renames):
+    root, old = tmp_path / "root", tmp_path / "old"
+    folder_of(root, 10)
+    async with node(root, **FLOOR) as leader:
+        call = call_of(leader, {"path": "folder"}, identity=await leader.observe({"path": "folder"}))
+        with no_room(renames=renames):
+            first = await leader.clean(replace(call, still_leading=lambda: len([*root.glob("*/[01]/*")]) > 5))
+    assert (first.verdict, first.removed_bytes) == (Verdict.GOES_ON, 5)
+    shutil.copytree(root.rename(old), root)
+    async with node(root, **FLOOR) as successor:
+        if renames:
+            assert "put back" in (await clean(successor, "folder", token=101, attempt=2)).error
+        last = await clean(successor, "folder", token=102, attempt=3)
+    assert (last, names_in(root)) == (CleanupResult.done(removed_bytes=5, because=removal.NOT_TRASHED), set())
+
+
+async def test_a_repeated_cleanup_trashes_a_new_folder_where_one_was_removed_in_place(tmp_path):
+    folder_of(tmp_path, 2)
+    async with node(tmp_path, **FLOOR) as leader:
+        with no_room():
+            assert (await clean(leader, "folder")).error == removal.NOT_TRASHED
+        folder_of(tmp_path, 2)
+        assert (await clean(leader, "folder", token=1 << 41)).trash_until_s
+
+
 async def test_a_root_that_was_full_before_its_first_start_says_what_it_needs(tmp_path):
     write(tmp_path, "42")
     async with file_handler(tmp_path, **FLOOR) as leader:
