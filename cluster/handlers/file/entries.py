@@ -7,13 +7,14 @@ import contextlib
 import os
 import stat
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
+from garbagetruck.cluster.handlers.file.sizes import Size, size_of
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,
@@ -58,6 +59,8 @@ class Entry:
     size: int | None
     """In bytes; None for a folder."""
     is_spoiled: bool = False
+    gain: Size = field(default_factory=Size)
+    """What its purge frees, without its note and without what is in a folder."""
 
     @property
     def key(self) -> str:
@@ -222,9 +225,9 @@ def entries_of(shard: Shard) -> Iterator[Entry]:
             note = None
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
         if stat.S_ISDIR(status.st_mode):
-            yield Entry(name, note, trashed_ms, None, shard.is_spoiled(found["key"]))
+            yield Entry(name, note, trashed_ms, None, shard.is_spoiled(found["key"]), size_of(status))
         else:
-            yield Entry(name, note, trashed_ms, status.st_size)
+            yield Entry(name, note, trashed_ms, status.st_size, gain=size_of(status))
 
 
 def _create_folder(above: int, name: bytes, unfinished: bytes, mode: int, user: int, group: int) -> None:

@@ -17,6 +17,8 @@ import re
 import time
 from dataclasses import dataclass
 
+from garbagetruck.cluster.handlers.file.sizes import BLOCK_BYTES
+
 FREE_INODES_MIN = 0.05
 """With any floor, this share of the inodes is kept free, too."""
 FALLBACK_SHARE = 0.05
@@ -26,7 +28,6 @@ GAIN_SHARE_MIN = 0.1
 """A trash that holds less of what is missing gains little."""
 LAG_S_MAX = 40.0
 """btrfs commits every 30 seconds."""
-_BLOCK_BYTES = 512
 _FLOOR = re.compile(r"(?P<number>[0-9]{1,15}(?:\.[0-9]+)?) ?(?:%|(?P<prefix>[KMGT])(?P<binary>I?)B?)")
 
 
@@ -59,11 +60,10 @@ class Room:
         self.problem = ""
         """Why the floor does not apply as it is written."""
         self._floor = floor
-        self._largest_bytes = self._block_bytes = 0
+        self._largest_bytes = 0
         self._bytes, self._inodes = _Gauge(), _Gauge()
 
     def look(self, disk: os.statvfs_result, now_ms: int) -> None:
-        self._block_bytes = disk.f_frsize
         self.free_bytes, self.total_bytes = _plausible(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
         self.free_inodes, self.total_inodes = _plausible(disk.f_favail, disk.f_files)
         if self._floor is None:
@@ -83,13 +83,12 @@ class Room:
         return self._bytes.missing > 0 or self._inodes.missing > 0
 
     def needs_purge(self, trash_bytes: int, trash_inodes: int) -> bool:
-        """`trash_bytes` is the length of the trash's files. On average, each inode takes up another half of a block."""
-        gain_bytes = trash_bytes + trash_inodes * self._block_bytes // 2
-        return self._bytes.needs_purge(gain_bytes) or self._inodes.needs_purge(trash_inodes)
+        """Both say what a purge of the whole trash would free."""
+        return self._bytes.needs_purge(trash_bytes) or self._inodes.needs_purge(trash_inodes)
 
     def expect(self, removed: os.stat_result) -> None:
         if removed.st_nlink == 1:
-            self._bytes.expect((removed.st_blocks + 1) * _BLOCK_BYTES)  # even an empty file takes some
+            self._bytes.expect((removed.st_blocks + 1) * BLOCK_BYTES)  # even an empty file takes some
             self._inodes.expect(1)
 
 

@@ -20,8 +20,8 @@ from garbagetruck.base.printing import printable
 from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
-from garbagetruck.cluster.handlers.file.sizes import bytes_of
-from garbagetruck.cluster.handlers.file.survey import Size, Survey
+from garbagetruck.cluster.handlers.file.sizes import Size, bytes_of
+from garbagetruck.cluster.handlers.file.survey import Survey
 from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, opened_trash
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, ForbiddenError, StoppedError, closing
 from garbagetruck.cluster.handlers.interface import Space
@@ -175,7 +175,7 @@ class Purger:
     def _needs_purge(self, trash: Trash) -> bool:
         self._look_at_disk(trash.descriptor)
         last, so_far = self._size, self._survey.size
-        return self._room.needs_purge(max(last.file_bytes, so_far.file_bytes), max(last.inodes, so_far.inodes))
+        return self._room.needs_purge(max(last.disk_bytes, so_far.disk_bytes), max(last.inodes, so_far.inodes))
 
     def _make_room(self, trash: Trash) -> None:
         while self._oldest and self._has_turn() and self._needs_purge(trash):
@@ -215,7 +215,7 @@ class Purger:
         if survey.has_ended():
             self._next_survey_ms = now_ms + _pause_ms(survey.listing_s)
             self._size = survey.size
-            self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.size.file_bytes)
+            self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.file_bytes)
 
     def _purge_due(self, trash: Trash, now_ms: int) -> None:
         if self._pass is None and now_ms >= self._next_ms:

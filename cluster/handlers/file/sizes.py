@@ -8,13 +8,36 @@ import os
 import stat
 from collections import Counter
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
+BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
 ENTRIES_MAX = 10_000
 """A folder with more is not measured while somebody waits."""
 
 
-def bytes_of(status: os.stat_result, names: int = 1) -> int:
+class Size(NamedTuple):
+    """What goes when some things are removed."""
+
+    file_bytes: int = 0
+    """Their length, as reports show it."""
+    disk_bytes: int = 0
+    """Their allocated blocks. A sparse or compressed file has fewer than its length."""
+    inodes: int = 0
+
+    def plus(self, other: "Size") -> "Size":
+        return Size(self.file_bytes + other.file_bytes, self.disk_bytes + other.disk_bytes, self.inodes + other.inodes)
+
+
+def size_of(status: os.stat_result, names: int = 1) -> Size:
     """What goes with a thing when so many of its names are removed."""
+    if status.st_nlink > names and not stat.S_ISDIR(status.st_mode):
+        return Size()
+    return Size(bytes_of(status, names), status.st_blocks * BLOCK_BYTES, 1)
+
+
+def bytes_of(status: os.stat_result, names: int = 1) -> int:
+    """The `file_bytes` of `size_of`."""
     return status.st_size if stat.S_ISREG(status.st_mode) and status.st_nlink <= names else 0
 
 
@@ -25,13 +48,13 @@ def bytes_within(folder: str, goes_on: Callable[[], bool] = lambda: True) -> int
         for count, size in enumerate(sizes_within(folder)):
             if count == ENTRIES_MAX or not goes_on():
                 return None
-            total += size
+            total += size.file_bytes
         return total
     return None
 
 
-def sizes_within(folder: str) -> Iterator[int]:
-    """One number for each thing below a folder. Raises `OSError`."""
+def sizes_within(folder: str) -> Iterator[Size]:
+    """One size for each thing below a folder. Raises `OSError`."""
     folders, names = [folder], Counter[int]()
     while folders:
         with os.scandir(folders.pop()) as entries:
@@ -41,4 +64,4 @@ def sizes_within(folder: str) -> Iterator[int]:
                     folders.append(entry.path)
                 elif status.st_nlink > 1:
                     names[status.st_ino] += 1
-                yield bytes_of(status, names.get(status.st_ino, 1))
+                yield size_of(status, names.get(status.st_ino, 1))

@@ -9,19 +9,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from garbagetruck.cluster.handlers.file.entries import Entry, entries_of
-from garbagetruck.cluster.handlers.file.sizes import sizes_within
+from garbagetruck.cluster.handlers.file.sizes import Size, sizes_within
 from garbagetruck.cluster.handlers.file.trash import Shard, Trash
 from garbagetruck.cluster.handlers.file.walk import path_of
-
-
-@dataclass(slots=True)
-class Size:
-    file_bytes: int = 0
-    inodes: int = 0
-
-    def add(self, file_bytes: int, inodes: int) -> None:
-        self.file_bytes += file_bytes
-        self.inodes += inodes
 
 
 @dataclass(slots=True)
@@ -35,13 +25,15 @@ class Survey:
     oldest_max: int
     entries: int = 0
     size: Size = field(default_factory=Size)
-    """Of all that is measured so far, with the notes."""
+    """Of all that is measured so far, with the inodes of the notes."""
+    file_bytes: int = 0
+    """The same for reports, in which a trashed file counts although it has another name."""
     folders: dict[str, Size] = field(default_factory=dict)
     """What is in each, by name."""
     oldest: list[Entry] = field(default_factory=list)
     """Once all shards are listed, the oldest comes first. An entry without a note is left to an operator."""
     listing_s: float = 0.0
-    _unmeasured: list[tuple[str, Iterator[int]]] = field(default_factory=list)
+    _unmeasured: list[tuple[str, Iterator[Size]]] = field(default_factory=list)
 
     def has_ended(self) -> bool:
         return not self.shards and not self._unmeasured
@@ -63,18 +55,22 @@ class Survey:
             except (StopIteration, OSError):
                 self._unmeasured.pop()
             else:
-                self.folders[name].add(found, 1)
-                self.size.add(found, 1)
+                self.folders[name] = self.folders[name].plus(found)
+                self._add(found, found.file_bytes)
+
+    def _add(self, size: Size, file_bytes: int) -> None:
+        self.size = self.size.plus(size)
+        self.file_bytes += file_bytes
 
     def _list(self, shard: Shard) -> None:
         for entry in entries_of(shard):
             self.entries += 1
             if entry.note is not None:
                 self.oldest.append(entry)
-            self.size.add(entry.size or 0, 2)
+            self._add(entry.gain.plus(Size(inodes=1)), entry.size or 0)
             if entry.size is not None:
                 continue
             within = self.folders[entry.name] = self.known.get(entry.name, Size())
-            self.size.add(within.file_bytes, within.inodes)
+            self._add(within, within.file_bytes)
             if entry.name not in self.known:
                 self._unmeasured.append((entry.name, sizes_within(f"{path_of(shard.descriptor)}/{entry.name}")))

@@ -265,6 +265,20 @@ async def test_a_short_dip_spares_the_trash(disk, entries, free, after_dip, at_l
     assert len(disk.turns(purger)) == at_last
 
 
+@pytest.mark.parametrize("path", ["large", "folder/large"])
+@pytest.mark.parametrize("kind", ["sparse", "linked"])
+async def test_a_file_that_frees_nothing_does_not_cost_the_trash_in_a_dip(tmp_path, disk, kind, path):
+    await disk.throw_away(*NAMES[:2])
+    large = write(tmp_path, path, "x" * MIB if kind == "linked" else "")
+    os.truncate(large, MIB)
+    if kind == "linked":
+        os.link(large, tmp_path / "in-use")
+    await throw_away(tmp_path, path.partition("/")[0])
+    disk.others = 18
+    assert len(disk.turns(purger := keeping_free(12), count=4)) == 3
+    assert purger.space.trash_bytes == 2 * UNIT + (0 if (kind, path) == ("linked", "folder/large") else MIB)
+
+
 async def test_a_trash_that_would_gain_little_stays_until_the_disk_is_nearly_full(tmp_path, disk):
     await throw_away(tmp_path, "tiny")
     disk.others = 13
