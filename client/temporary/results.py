@@ -26,6 +26,8 @@ def check_destination(source: Path, destination: Path, *, is_folder: bool) -> No
     if not is_on_same_mount(source, destination):
         raise other_mount(source, destination)
     if not os.access(folder := places.nearest(destination.parent), os.W_OK, effective_ids=os.name != "nt"):
+        if hasattr(os, "statvfs") and os.statvfs(folder).f_flag & os.ST_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), str(folder))
         raise PermissionError(errno.EACCES, "this user may not write to that folder", str(folder))
     with suppress(FileNotFoundError):
         destination.lstat()

@@ -13,6 +13,7 @@ from garbagetruck import Cleanup, InvalidArgument, take_over, temp_dir, temp_fil
 from garbagetruck.client import Limits
 from garbagetruck.client.temporary import results
 from garbagetruck.client.temporary.leasing import Leasing
+from tests.integration.cleanup.mounting import Mounts
 from tests.integration.temporary.support import contents, goes, standing
 from tests.support.waiting import until
 
@@ -32,6 +33,16 @@ def umask():
 
 def mode_of(path):
     return stat.S_IMODE(path.stat().st_mode)
+
+
+def test_a_read_only_volume_is_named_as_such(tmp_path):
+    mounts = Mounts(tmp_path)
+    mounts.memory(tmp_path, "ro")
+    try:
+        with pytest.raises(OSError, match="Read-only file system"):
+            results.check_destination(tmp_path / "result", tmp_path / "name", is_folder=False)
+    finally:
+        mounts.take_down()
 
 
 def test_i14_own_file_is_renamed_kept_and_can_be_erased(admin, folder):
