@@ -145,7 +145,7 @@ def calls(code, values="0+50x60", *, reason="", method="Acquire", kind="unary"):
         ({'up{job="other"}': "0+0x60"}, []),
         (nodes(up=2), ["NodeDown"]),
         (nodes(up=1), ["NodeDown", "MajorityDown"]),
-        (nodes(up=1) | {'garbagetruck_server_is_leader{job="garbagetruck"}': "1+0x60"}, ["NodeDown"]),
+        (nodes(up=1) | {'garbagetruck_server_is_leader{job="prod"}': "1+0x60"}, ["NodeDown"]),
         (nodes(up=0), ["NodeDown", "MajorityDown", "NotScraped"]),
         ({'up{job="garbagetruck"}': "0+0x60"}, ["NodeDown", "MajorityDown"]),
         (nodes(up=2, vanish=True), ["NodeMissing"]),
