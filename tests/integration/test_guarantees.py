@@ -89,6 +89,7 @@ TRIED_BY = {
     # What is not guaranteed
     "A holder that is cut off alone": "i15_holder_learns_that_it_is_too_late",
     "Brakes help only": "i1_full_client_partition_allows_no_claim i1_upgrade_from_level_6_keeps_brake",
+    "A cut that resets": "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody",
     "A deletion that nothing fences": (
         "i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"
     ),

@@ -99,7 +99,7 @@ def test_i1_a_live_ticket_protects(oracle, violations, ticket, backup_ns, is_pro
     oracle.restored(backup_ns, range(0))
     oracle.called_gone(PHOTO, oracle.tickets[0], 0, "gone")
     oracle.removed(PHOTO)
-    assert len(violations) == 2 * is_protected
+    assert len(violations) == 2 * is_protected + (backup_ns < 0), "a lost ticket protects nothing, but is not gone"
 
 
 @pytest.mark.parametrize(("generation", "is_wrong"), [(0, True), (7, True), (9, False)])
