@@ -28,6 +28,8 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
     """Serves all of `Keep`."""
     errors.require_range("earlier_token", request.earlier_token, TOKEN_LIMIT)
     if not request.earlier_token:
+        if request.cleanups:
+            raise errors.invalid("cleanups", "goes with earlier_token only; name the thing by its place or ticket")
         return await temporary.keep(call, request)
     await call.require_namespace()
     await call.read()

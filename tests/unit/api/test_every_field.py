@@ -153,6 +153,8 @@ async def test_every_malformed_field_is_refused_with_path(api: Stand, method: Me
     for bad, way, value, path in cases(method.input_type, []):
         if method.name == "InspectTargets" and len(way) > 1:
             continue  # bad parameters are a standing, and no error: test_targets.py
+        if method.name == "Keep" and way[0] == "cleanups" and len(way) > 1:
+            continue  # only a repetition after a restore may have them: test_temporary.py
         request = good(method)
         put(request, way, value)
         expected = path

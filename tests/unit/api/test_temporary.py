@@ -21,7 +21,8 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Succession
 from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.v1.temporary_pb2 import Place
+from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec as CleanupMessage
+from garbagetruck.v1.temporary_pb2 import KeepRequest, Place
 from tests.support.integrity import state_of
 from tests.support.orphans import claim
 from tests.support.waiting import eventually
@@ -375,3 +376,12 @@ async def test_i13_keep_that_comes_after_the_deletion_is_refused(api, caplog):
         await settled(truck)
     assert "it was cleaned after the restore" in caplog.text
     assert not api.gateway.machine.is_kept("s3:/media/media/ours/late")
+
+
+@pytest.mark.parametrize("earlier_token", [0, (1 << 40) + 99])
+async def test_cleanups_of_a_keep_are_checked(api, earlier_token):
+    restore(api, backup_of(api))
+    cleanups = [CleanupMessage(handler="media", parameters={"key": "ours/\x00"})]
+    asked = {"resource": "r", "cleanups": cleanups, "earlier_token": earlier_token}
+    with pytest.raises(garbagetruck.InvalidArgument, match="cleanup"):
+        await api.admin.leasing.caller.mutate(lambda stubs: stubs.temporary.Keep, None, KeepRequest, **asked)
