@@ -6,15 +6,17 @@ soon after a fork, because a restore may lose that keep.
 """
 
 import atexit
+import math
 import os
 import threading
+import time
 from collections import OrderedDict
 from contextlib import suppress
 
 from typing_extensions import override
 
 from garbagetruck.client.calls.keeps import Kept, Key
-from garbagetruck.client.connection.process import FORKED, PROCESS, is_forked
+from garbagetruck.client.connection.process import FORKED, PROCESS, is_forked, let_grpc_stop
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TemporaryCalls
@@ -26,7 +28,10 @@ VARIABLES = tuple(
     for name in ("ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
 )
 REOPEN_AFTER_S = 2.0
-"""Forks come in bursts."""
+REOPEN_AFTER_S_MIN = 0.3
+"""Forks come in bursts. A later one puts the reopening off only by the minimum."""
+CONNECT_S_MAX = 6.0
+"""gRPC's threads run on until an attempt to connect has timed out, and a child of that time could not use gRPC."""
 JOIN_S_MAX = 0.1
 """A timer that has just fired waits for the lock, and then does nothing."""
 
@@ -42,6 +47,7 @@ class SharedClient(TemporaryCalls):
         """Those of the latest client, with its key."""
         self._has_hooks = False
         self._reopening: threading.Timer | None = None
+        self._reopen_at_s = math.inf
 
     @override
     def _borrow(self, block: Temporary) -> Leasing:
@@ -56,18 +62,17 @@ class SharedClient(TemporaryCalls):
     def _truck(self, key: tuple[object, ...]) -> SyncTruck:
         if key not in self._trucks:
             self.close_idle()
-            truck = self._trucks[key] = connect_sync().open()
             if self._keeps is None or self._keeps[0] != key:
                 self._keeps = (key, OrderedDict())
-            truck.wrapped.keeps.latest = self._keeps[1]
-            if self._keeps[1]:
-                truck.wrapped.keeps.watch_blocking()
+            (truck := connect_sync()).wrapped.keeps.latest = self._keeps[1]
+            self._trucks[key] = truck.open()
             self._add_hooks()
         return self._trucks[key]
 
     def _reopen(self) -> None:
         with self._lock, suppress(ValueError, RuntimeError):  # its files have changed, or the program is ending
             if self._reopening is threading.current_thread() and self._keeps and self._keeps[0] == (key := _key()):
+                self._reopen_at_s = math.inf
                 self._truck(key)
 
     def _close_for_now(self) -> None:
@@ -98,11 +103,19 @@ class SharedClient(TemporaryCalls):
 
     def _before_fork(self) -> None:
         self._lock.acquire()  # until after the fork, so that no other thread connects again
+        asked = [each.wrapped.keeps for each in self._trucks.values()]
         self._close_for_now()
+        was_connecting = not self._trucks and any(each.may_be_connecting for each in asked)
+        asked.clear()  # gRPC stops only when its objects are freed
+        if was_connecting:
+            let_grpc_stop(CONNECT_S_MAX)
 
     def _after_fork(self) -> None:
         if self._keeps and self._keeps[1] and not self._trucks:
-            self._reopening = threading.Timer(REOPEN_AFTER_S, self._reopen)
+            self._reopen_at_s = min(self._reopen_at_s, time.monotonic() + REOPEN_AFTER_S)
+            self._reopening = threading.Timer(
+                max(self._reopen_at_s - time.monotonic(), REOPEN_AFTER_S_MIN), self._reopen
+            )
             self._reopening.daemon = True
             with suppress(RuntimeError):  # the program is ending
                 self._reopening.start()

@@ -66,6 +66,8 @@ class Truck(Leases, TemporaryCalls, Openable):
 
     async def __aenter__(self) -> Self:
         await self._caller.connection.__aenter__()
+        if self.keeps.latest:
+            await self._caller.connection.run(self.keeps.resume())
         return self
 
     async def __aexit__(

@@ -75,6 +75,8 @@ class Keeps:
         self._is_due = asyncio.Event()
         self._is_done = asyncio.Event()
         self._asks_left = ASKS_MAX
+        self.may_be_connecting = False
+        """Its latest question got no answer."""
 
     def note(self, key: Key, kept: Kept, incarnation: int = 0) -> None:
         """`incarnation`: the latest that had answered before the keep was sent."""
@@ -95,18 +97,15 @@ class Keeps:
     def watch(self) -> None:
         connection = self._caller.connection
         if self.latest and self._watching is None and not connection.is_closing:
+            self._is_due, self._is_done = asyncio.Event(), asyncio.Event()  # a fork ends the earlier loop
             self._watching = asyncio.create_task(self._watch(), name="keeps")
             connection.incarnation.on_change = self._wake
             connection.closers.add(self._close)
             self._wake()
 
-    def watch_blocking(self) -> None:
-        """For another thread, once it has put an earlier client's keeps into `latest`."""
-
-        async def watch() -> None:
-            self.watch()
-
-        self._caller.connection.run_blocking(watch())
+    async def resume(self) -> None:
+        """For a client that opens with keeps from before."""
+        self.watch()
 
     def _wake(self) -> None:
         self._is_done.clear()
@@ -114,6 +113,7 @@ class Keeps:
 
     async def _close(self) -> None:
         assert self._watching is not None, "only a watching one is closed"
+        self._caller.connection.closers.discard(self._close)
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):
                 await self._is_done.wait()
@@ -130,11 +130,18 @@ class Keeps:
                     await self._is_due.wait()
             if self._is_due.is_set():
                 await self._repeat_all()
+                if not connection.answers:
+                    await self._ask()
             elif connection.answers == answers:
-                with suppress(GarbageTruckError):
-                    with suppress(Refused):
-                        await self._caller.read(lambda stubs: stubs.access.WhoAmI, ASK_EVERY_S, WhoAmIRequest)
-                    self._asks_left -= 1
+                await self._ask()
+
+    async def _ask(self) -> None:
+        self.may_be_connecting = True
+        with suppress(GarbageTruckError):
+            with suppress(Refused):
+                await self._caller.read(lambda stubs: stubs.access.WhoAmI, ASK_EVERY_S, WhoAmIRequest)
+            self._asks_left -= 1
+            self.may_be_connecting = False
 
     async def _repeat_all(self) -> None:
         """Go back from the latest. One that fails lets the others go first."""

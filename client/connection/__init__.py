@@ -187,8 +187,8 @@ class LatestIncarnation:
         """Return whether a later incarnation has answered before. Otherwise remember this one."""
         if self._incarnation.follows(incarnation):
             return True
-        if self._incarnation is UNKNOWN_INCARNATION or incarnation.follows(self._incarnation):
-            self._incarnation = incarnation if incarnation.number else UNKNOWN_INCARNATION
+        if incarnation.number and (self._incarnation is UNKNOWN_INCARNATION or incarnation.follows(self._incarnation)):
+            self._incarnation = incarnation
             self.on_change()
         return False
 

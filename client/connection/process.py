@@ -239,12 +239,16 @@ def _green_library() -> str:
     return ""
 
 
-def _wait_for_grpc_to_stop() -> None:
+def let_grpc_stop(within_s: float) -> None:
     if _grpc_is_running():
         gc.collect()  # gRPC stops when its last object is freed, which may be part of a reference cycle
-    until = monotonic_s() + GRPC_STOP_S_MAX
+    until = monotonic_s() + within_s
     while _grpc_is_running() and monotonic_s() < until:
         time.sleep(POLL_S)
+
+
+def _wait_for_grpc_to_stop() -> None:
+    let_grpc_stop(GRPC_STOP_S_MAX)
     if _grpc_is_running() and turn_fork_handlers_off():
         logger.warning(
             "another library uses gRPC, and its calls will hang in the forked child, because this client has turned "

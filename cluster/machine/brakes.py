@@ -231,11 +231,10 @@ def _unheard(state: State, name: str) -> Collection[str]:
     overdue = state.overdue.holders.get(name, ())
     if not state.features.departures or state.session_tokens.counts.get(name, 0) > SESSIONS_SAMPLED_MAX:
         return overdue
-    sessions = [session for _, session in state.sessions.at_each(state.session_tokens.after(name, 0))]
+    found = state.sessions.at_each(state.session_tokens.after(name, 0))
+    sessions = [each for _, each in found if each.id in state.leases_by_session]
     heard = {each.holder for each in sessions if SILENT_SHARE * (each.deadline_ms - state.clock_ms) >= each.ttl_ms}
-    at_risk = (
-        each for each in sessions if each.id in state.leases_by_session and not departures.is_closed(state, each)
-    )
+    at_risk = (each for each in sessions if not departures.is_closed(state, each))
     return {*overdue, *(each.holder for each in at_risk if each.holder not in heard)}
 
 
@@ -316,7 +315,7 @@ def _are_replaced(state: State, scope: str, since_ms: int, missing: int) -> bool
         return False
     fleet = state.fleet if scope == FLEET else None
     known = state.namespaces[scope].brake_known_holders if fleet is None else fleet.known_holders
-    needed = max(1, missing - (known - ceil(REPLACED_SHARE * known)))
+    needed = max(1, min(missing, known or missing) - (known - ceil(REPLACED_SHARE * known)))
     return departures.count_replaced(state, _missing(state, scope), since_ms) >= needed
 
 

@@ -373,6 +373,45 @@ def test_i14_client_that_has_kept_something_opens_again_after_a_fork(truck):
     assert errors == ""
 
 
+def test_i14_frequent_forks_do_not_keep_the_client_from_asking(truck):
+    output_of("""
+        import time, garbagetruck.client.shared as shared
+        with garbagetruck.temp_file() as file:
+            file.keep()
+        for _ in range(60):
+            if (child := os.fork()) == 0:
+                os._exit(0)
+            os.waitpid(child, 0)
+            time.sleep(1)  # less than the usual pause before it opens again
+            if any(each.wrapped.leasing.caller.connection.answers for each in shared.SHARED._trucks.copy().values()):
+                break
+        else:
+            raise SystemExit("it never asked")
+    """)
+
+
+@pytest.mark.long
+def test_child_works_although_its_parent_was_asking_a_silent_node(truck):
+    _, errors = output_of("""
+        import socket, time, garbagetruck.client.shared as shared
+        from garbagetruck.client.calls.keeps import Kept
+        with garbagetruck.temp_file():
+            pass
+        endpoints, silent = os.environ["GARBAGETRUCK_ENDPOINTS"], socket.create_server(("127.0.0.1", 0))
+        os.environ["GARBAGETRUCK_ENDPOINTS"] = f"127.0.0.1:{silent.getsockname()[1]}"
+        shared.SHARED._keeps = (shared._key(), shared.OrderedDict({("", "r"): Kept("", 1, incarnation=1)}))
+        if os.fork() == 0:
+            os._exit(0)
+        connection = silent.accept()
+        if (child := os.fork()) == 0:
+            os.environ["GARBAGETRUCK_ENDPOINTS"] = endpoints
+            with garbagetruck.temp_file():
+                os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+    """)
+    assert "another library" not in errors
+
+
 def test_end_and_fork_wait_for_the_exit_of_a_closed_generator(truck):
     out, _ = output_of("""
         import asyncio

@@ -215,7 +215,7 @@ async def test_i14_later_client_repeats_a_keep_behind_newer_ones(api):
             restore(api, backup)
     api.tenant.keeps.latest = api.admin.keeps.latest.copy()
     api.admin.keeps.latest.clear()
-    api.tenant.keeps.watch_blocking()
+    await api.tenant.leasing.caller.connection.run(api.tenant.keeps.resume())
     async with api.tenant.temp_file("s3://media/ours/"):
         await eventually(lambda: api.gateway.machine.is_kept(f"s3:/media/media/{first}"))
 
@@ -370,9 +370,9 @@ async def test_i13_keep_that_comes_after_the_deletion_is_refused(api, caplog):
     for _ in range(2):
         api.gateway.apply(at_ms=api.gateway.clock_ms + 700_000)
     api.gateway.apply(ReportCleanup("default", "late", claim(api, "late").token, ReportResult.DONE))
-    async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=10) as truck:
-        truck.keeps.latest = late
-        truck.keeps.watch_blocking()
+    truck = garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=10)
+    truck.keeps.latest = late
+    async with truck:
         await settled(truck)
     assert "it was cleaned after the restore" in caplog.text
     assert not api.gateway.machine.is_kept("s3:/media/media/ours/late")
@@ -385,3 +385,14 @@ async def test_cleanups_of_a_keep_are_checked(api, earlier_token):
     asked = {"resource": "r", "cleanups": cleanups, "earlier_token": earlier_token}
     with pytest.raises(garbagetruck.InvalidArgument, match="cleanup"):
         await api.admin.leasing.caller.mutate(lambda stubs: stubs.temporary.Keep, None, KeepRequest, **asked)
+
+
+async def test_i14_client_that_is_opened_again_repeats_its_keeps(api):
+    backup = backup_of(api)
+    truck = garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=10)
+    async with truck, truck.temp_file("s3://media/ours/") as thing:
+        await thing.keep()
+    async with truck:
+        restore(api, backup)
+        await settled(truck)
+    assert is_kept(api, thing)

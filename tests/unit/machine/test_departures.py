@@ -159,6 +159,27 @@ def test_i1_first_of_three_long_ttls_is_held_for_the_others():
     assert not pods.log.machine.cut_off_holders(), "with such a TTL a kill looks the same"
 
 
+def test_killed_replacement_asks_for_no_larger_fleet():
+    pods = Pods(3)
+    pods.replace(1, "minutes later", killed=range(3))
+    pods.kill(100)
+    pods.run(MINUTE_MS)
+    pods.start(200, 201, 202)
+    pods.run(2 * MINUTE_MS)
+    assert pods.ready() == things([0, 1, 2, 100])
+
+
+def test_i1_session_without_leases_hides_no_silence():
+    pods = Pods(0)
+    for number in range(3):
+        pods.start(number, ttl_ms=2 * MINUTE_MS, has_stream=False)
+        pods.log.session(f"service-{number}", 10 * MINUTE_MS)
+        pods.log.advance(12_000)
+    for _ in range(40):
+        pods.log.advance(4_000)
+        assert not pods.ready()
+
+
 def test_later_crash_does_not_hide_a_cut():
     pods = Pods(3)
     pods.replace(3, "just after", cut=range(3))
