@@ -178,6 +178,8 @@ class ApplicationOracle:
             each.may_be_undone |= each.answered_ns > backup_ns
         for ticket in self.tickets:
             ticket.is_lost = ticket.answered_ns > backup_ns
+            if not ticket.is_lost:  # the backup may lack its end
+                ticket.has_ended = lambda: False
         for block in self.blocks:
             block.is_void = any(thing not in self.existing for thing in block.things)
 
