@@ -91,8 +91,8 @@ def test_machines_are_restored(machines, loss):
     config = site.desk / "cluster.toml"
     config.write_text(config.read_text().replace("[cluster]\n", f"[cluster]\nincarnation = {incarnation}\n"))
     for node in site.founders[1:]:
-        site.follow("After the restore", page=RECOVERY, part=slice(1, -1), n2=node)
-    site.follow("After the restore", page=RECOVERY, part=slice(-1, None))
+        site.follow("After the restore", page=RECOVERY, part=slice(1, -2), n2=node)
+    site.follow("After the restore", page=RECOVERY, part=slice(-2, None))
 
     assert set(voters(site)) == set(site.founders)
     assert "After the restore" not in site.unread(RECOVERY)
