@@ -46,6 +46,7 @@ COMMAND_GROUPS = {
         "version": "",  # declared below
     },
     "Commands for operators": {
+        "init": "init:app",
         "serve": "serve:app",
         "config": "config:app",
         "tls": "config:tls_app",

@@ -31,6 +31,8 @@ Everyday commands:
   version    Print the version.
 
 Commands for operators:
+  init       Write the files of a production cluster, and print the commands
+             that start it.
   serve      Run one node of a cluster.
   config     Check and show a node's configuration.
   tls        Make and renew certificates of nodes, the API and clients.

@@ -107,9 +107,12 @@ def ensure_authority(folder: Path, name: str, cluster_id: str, now: dt.datetime)
     """Read the folder's authority of that name, or make it. Raises OSError, ValueError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not any((folder / f"{name}.{suffix}").exists() for suffix in ("pem", "key")):
-        title = cluster_id if name == NODE_AUTHORITY else f"API {cluster_id}"
-        write(folder, name, make_authority(title, now=now, days=AUTHORITY_DAYS))
-    return _read(folder, name)
+        write(folder, name, new_authority(name, cluster_id, now))
+    return read(folder, name)
+
+
+def new_authority(name: str, cluster_id: str, now: dt.datetime) -> Signed:
+    return make_authority(cluster_id if name == NODE_AUTHORITY else f"API {cluster_id}", now=now, days=AUTHORITY_DAYS)
 
 
 def ensure_local(folder: Path, clients: Sequence[str] = ()) -> None:
@@ -152,11 +155,12 @@ def _issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
             certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(read_pem(path)))
         except (ValueError, InvalidSignature):
             continue
-        return _read(folder, name)
+        return read(folder, name)
     return None
 
 
-def _read(folder: Path, name: str) -> Signed:
+def read(folder: Path, name: str) -> Signed:
+    """Read `NAME.pem` and `NAME.key`. Raises OSError, ValueError."""
     certificate, key = folder / f"{name}.pem", folder / f"{name}.key"
     private = serialization.load_pem_private_key(read_pem(key), password=None)
     if not isinstance(private, ec.EllipticCurvePrivateKey):
@@ -166,11 +170,16 @@ def _read(folder: Path, name: str) -> Signed:
 
 def write(folder: Path, name: str, signed: Signed) -> None:
     """Create `NAME.pem` and `NAME.key`. Raises OSError, which is FileExistsError if either exists."""
-    encoded = signed.key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    create_file(folder / f"{name}.key", encoded, mode=PRIVATE)
-    create_file(folder / f"{name}.pem", signed.certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
+    certificate, key = encoded(signed)
+    create_file(folder / f"{name}.key", key, mode=PRIVATE)
+    create_file(folder / f"{name}.pem", certificate, mode=0o644)
+
+
+def encoded(signed: Signed) -> tuple[bytes, bytes]:
+    """The certificate and the key, in PEM."""
+    pem = serialization.Encoding.PEM
+    key = signed.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return signed.certificate.public_bytes(pem), key
 
 
 def _builder(

@@ -104,17 +104,21 @@ def leaves() -> tuple[Leaf, ...]:
 
 
 def load_settings(
-    file: Path | None, environment: Mapping[str, str], flags: Mapping[str, str] | None = None
+    file: Path | None,
+    environment: Mapping[str, str],
+    flags: Mapping[str, str] | None = None,
+    *,
+    table: Mapping[str, object] | None = None,
 ) -> LoadedSettings:
     """Merge the sources and check them.
 
-    `flags` maps dotted keys to the text given. Raises `SettingsError` with all that is wrong.
+    `flags` maps dotted keys to the text given. `table` stands for the file's content. Raises `SettingsError` with all
+    that is wrong.
     """
     known = {leaf.key: leaf for leaf in leaves()}
     raw: dict[str, tuple[object, Origin]] = {}
     if file is not None:
-        table = _read_file(file)
-        for key, value in _flatten(table, known):
+        for key, value in _flatten(_read_file(file) if table is None else table, known):
             raw[key] = (value, Origin("file", str(file)))
     for leaf in known.values():
         if leaf.variable in environment:

@@ -564,6 +564,16 @@ def file_handlers(
     return make
 
 
+def configured_roots(handlers: Mapping[str, Mapping[str, object]]) -> list[str]:
+    """The roots in the options of these handlers, without a look at a disk. Raises `HandlerSettingsError`."""
+    table, paths = RootTable(), list[str]()
+    for name, options in handlers.items():
+        own = [root.configured for root in _read_roots(name, read_options(name, options, FileOptions).roots)]
+        table.enter(name, own)
+        paths += own
+    return list(dict.fromkeys(paths))
+
+
 def _read_trash_ms(handler: str, written: str) -> int:
     with contextlib.suppress(DurationError):
         if not written or parse_duration_ms(written) == 0:

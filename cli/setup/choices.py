@@ -1,0 +1,148 @@
+"""Turns the options of `init` into the tables of cluster.toml and grants.toml. Everything is pure.
+
+Both files belong to the operator once they exist. So a later run only appends the tables that an option asks for.
+"""
+
+import ipaddress
+import posixpath
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+import tomlkit
+
+from garbagetruck.cli.exits import UsageError
+
+HOST_CHARACTERS_MAX = 64
+"""A machine's name is its node's id, too."""
+SCRATCH = "scratch"
+"""The name of the grant and the namespace for scratch data."""
+_HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-z0-9])?)*", re.ASCII)
+
+_CLUSTER = """\
+# The settings of all nodes: see `garbagetruck docs configuration`. After a change, run the script `send`.
+
+[cluster]
+id = "{id}"
+incarnation = 1  # after a restore, the number that it has reported
+initial_grace_min = "15m"  # counts only at the founding; later, use `garbagetruck namespace set`
+
+[access]
+mode = "enforce"
+
+[console]
+tls = true
+
+# All machines must see the same files here.
+[handlers.file]
+roots = {roots}
+directories = true
+default_root = {is_default}
+trash = "7d"  # `garbagetruck trash restore` brings a thing back for so long
+free_space_min = "5%"  # on a fuller disk, the oldest entries of the trash are purged early
+
+# For workers that clean a disk of their own host: see `garbagetruck docs deploy/any-user`.
+[handlers.host]
+kind = "worker"
+per_host = true
+"""
+_SCRATCH_HANDLER = """
+[handlers.tmp]
+kind = "file"
+roots = {roots}
+directories = true
+default_root = true
+"""
+_STORAGE = """
+[storage]
+kind = "postgres"
+dsn = {dsn}
+"""
+_GRANTS = """\
+# Who may do what: see `garbagetruck docs security`. After a change, run the script `send`.
+
+[admin]
+role = "admin"
+proofs = ["{admin}"]
+namespaces = ["*"]
+
+[app]
+role = "client"
+proofs = ["{app}"]
+namespaces = ["default"]
+holders = ["app", "app-*"]  # the holder names that your programs use
+cleanups = {cleanups}
+
+[worker]
+role = "worker"
+proofs = ["{worker}"]
+namespaces = ["default", "scratch"]
+handlers = ["host"]
+"""
+_SCRATCH_GRANT = """
+[scratch]
+role = "client"
+proofs = ["{proof}"]
+namespaces = ["scratch"]
+cleanups = {cleanups}
+"""
+
+
+def hosts_of(given: Iterable[str]) -> list[str]:
+    """The machines' names in lower case, each once. Raises `UsageError`."""
+    hosts = [each.strip().lower().removesuffix(".") for names in given for each in names.split(",")]
+    for host in hosts:
+        if not _is_host(host):
+            remedy = f"write a DNS name of up to {HOST_CHARACTERS_MAX} characters or an IPv4 address"
+            raise UsageError(f"{host!r} is no machine's name; {remedy}, without a user or a port", "--node")
+    return list(dict.fromkeys(hosts))
+
+
+def _is_host(host: str) -> bool:
+    if not host.rpartition(".")[2].isdecimal():
+        return len(host) <= HOST_CHARACTERS_MAX and _HOST.fullmatch(host) is not None
+    with suppress(ValueError):
+        return not ipaddress.IPv4Address(host).is_unspecified
+    return False
+
+
+def root_of(given: str, flag: str) -> str:
+    """The plain form of a root's path. Raises `UsageError`."""
+    if not given.startswith("/") or ".." in given.split("/") or not given.strip("/."):
+        raise UsageError(f"{given!r} is no absolute folder below /; write its path as the machines see it", flag)
+    if not given.isprintable() or given != given.strip() or {*given} & {*'*"\\'}:
+        raise UsageError(f'{given!r} cannot be a root; use a path without *, ", \\ and control characters', flag)
+    return "/" + posixpath.normpath(given).lstrip("/")
+
+
+def cluster_tables(cluster_id: str, roots: Sequence[str], *, has_scratch: bool) -> str:
+    written = _toml(roots)
+    if len({posixpath.basename(each) for each in roots}) < len(roots):  # a list names each root by its last part
+        named = tomlkit.inline_table()
+        named.update({each[1:].replace("/", "-"): each for each in roots})
+        written = named.as_string()
+    return _CLUSTER.format(id=cluster_id, roots=written, is_default=_toml(not has_scratch))
+
+
+def scratch_table(root: str) -> str:
+    return _SCRATCH_HANDLER.format(roots=_toml([root]))
+
+
+def storage_table(dsn: str) -> str:
+    return _STORAGE.format(dsn=_toml(dsn))
+
+
+def first_grants(roots: Sequence[str], **proofs: str) -> str:
+    return _GRANTS.format(cleanups=_cleanups(roots), **proofs)
+
+
+def scratch_grant(root: str, proof: str) -> str:
+    return _SCRATCH_GRANT.format(proof=proof, cleanups=_cleanups([root]))
+
+
+def _cleanups(roots: Sequence[str]) -> str:
+    return _toml([*(f"{each}/" for each in roots), "worker:/host/"])
+
+
+def _toml(value: object) -> str:
+    return tomlkit.item(value).as_string()

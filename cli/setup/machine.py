@@ -1,0 +1,74 @@
+"""Derives a machine's configuration, units and script from the operator's settings. It only reads templates."""
+
+import re
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from garbagetruck.base.addresses import is_loopback
+
+CONFIG_FOLDER, DATA_FOLDER = "/etc/garbagetruck", "/var/lib/garbagetruck"
+OWN_FOLDERS = (CONFIG_FOLDER, DATA_FOLDER, "/opt/garbagetruck")
+PORTS = {"api": 7601, "http": 7201, "raft": 7301, "peer": 7501}
+"""A member's `api` is its port with TLS, so that running clients can learn of new members."""
+PLAIN_PORT = 7101
+
+
+def node_settings(shared: Mapping[str, Any], host: str, members: Sequence[str]) -> dict[str, Any]:
+    """The tables of node.toml. A key of `shared` replaces a default, but neither the node's id nor the members."""
+    outer, inner = (host, host) if is_loopback(host) else ("[::]", "127.0.0.1")
+    listeners = {name: f"{outer}:{port}" for name, port in PORTS.items()}
+    defaults = {
+        "node": {"data_dir": DATA_FOLDER, **listeners, "api": f"{inner}:{PLAIN_PORT}"},
+        "raft": {"tls_certificate": "node.pem", "tls_key": "node.key", "tls_authority": "ca.pem"},
+        "api_tls": {"listen": listeners["api"], "certificate": "api.pem", "key": "api.key"},
+        "access": {"grants": "grants.toml"},
+    }
+    entries = [{"id": each, **{name: f"{each}:{port}" for name, port in PORTS.items()}} for each in members]
+    return merged(merged(defaults, shared), {"node": {"id": host}, "cluster": {"members": entries}})
+
+
+def merged(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
+    """Join tables key by key. What is no table in either stays, for the check of the settings to report."""
+    tables = {**second, **first}
+    for name in first.keys() & second.keys():
+        if isinstance(first[name], dict):
+            tables[name] = first[name] | second[name] if isinstance(second[name], dict) else second[name]
+    return tables
+
+
+def unit(template: Path, roots: Sequence[str]) -> str:
+    """The node's unit, which may write to these roots."""
+    values = {"RequiresMountsFor": _paths([DATA_FOLDER, *roots]), "ReadWritePaths": _paths(f"-{x}" for x in roots)}
+    if any(re.match(r"/(home|root|run/user)(/|$)", each) for each in roots):
+        values["ProtectHome"] = "read-only"
+    if any(re.match(r"(/var)?/tmp(/|$)", each) for each in roots):
+        values["PrivateTmp"] = "no"
+    return _with_values(template, values)
+
+
+def _paths(paths: Iterable[str]) -> str:
+    return " ".join('"' + re.sub(r'["\\]', r"\\\g<0>", each).replace("%", "%%") + '"' for each in paths)
+
+
+def script(template: Path, **values: str) -> str:
+    """A shell script with these values for the variables at its top."""
+    return _with_values(template, {name: shlex.quote(value) for name, value in values.items()})
+
+
+def _with_values(template: Path, values: Mapping[str, str]) -> str:
+    text = template.read_text(encoding="utf-8")
+    return re.sub(rf"(?m)^({'|'.join(values)})=.*", lambda found: f"{found[1]}={values[found[1]]}", text)
+
+
+def variables(hosts: Sequence[str], authority: str, token: str, *, namespace: str, export: bool = False) -> str:
+    """Without `export`, systemd, Docker and dotenv read these lines, too."""
+    values = {
+        "ENDPOINTS": ",".join(f"{each}:{PORTS['api']}" for each in hosts),
+        "TLS_AUTHORITY": authority,
+        "TOKEN": token,
+        "NAMESPACE": namespace,
+    }
+    prefix = "export " if export else ""
+    return "".join(f"{prefix}GARBAGETRUCK_{name}={shlex.quote(value)}\n" for name, value in values.items() if value)
