@@ -119,6 +119,8 @@ async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0, floor: str 
         try:
             await handler.start()
             await handler.probe()
+            if trash_ms:
+                await asyncio.to_thread(root.make_trash)
         except (OSError, ObservationError) as error:
             raise HostError(str(error)) from error
         yield FileCleaner(handler)

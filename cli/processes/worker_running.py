@@ -10,10 +10,12 @@ import signal
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
+from garbagetruck.base.privileged import real_path
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, note
 from garbagetruck.cli.processes.worker_command import CommandCleaner
@@ -35,7 +37,10 @@ def open_root(folder: str, handler: str) -> "HostRoot":
 
     if not IS_LINUX:
         fail(NEEDS_LINUX)
-    root = HostRoot(os.path.realpath(folder), handler)
+    try:  # `open` explains a missing folder
+        root = HostRoot(real_path(folder) if Path(folder).exists() else str(Path(folder).absolute()), handler)
+    except OSError as error:
+        raise HostError(f"{error.strerror}; name the folder by its real path") from error
     root.open()
     return root
 
@@ -112,6 +117,10 @@ class RunningWorker:
             self.root.cluster_id = truck._caller.connection.works_for  # noqa: SLF001  # it is no public name
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
         note(f"ready: the cluster has accepted this worker for {self.name}{where}")
+        if self.root is not None:
+            from garbagetruck.cluster.node.systemd import Notifier
+
+            Notifier(os.environ).send("READY=1")
 
     async def _observe(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
         identity = await observe(task)

@@ -11,8 +11,9 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from garbagetruck.base.files import create_file, sync_folder
-from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, decode, read_bytes
+from garbagetruck.base.files import sync_folder
+from garbagetruck.base.privileged import open_plain, pinned, real_path
+from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, blaming, decode
 
 HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
@@ -30,7 +31,8 @@ def host_id(root: str | os.PathLike[str]) -> str:
     """Read the id that a worker has stored in its root. Raises `HostError`."""
     path = Path(root, HOST_FILE)
     try:
-        found = decode(read_bytes(path, SECRET_BYTES_MAX), "replace").strip()
+        with blaming(path), open(path, "rb", opener=open_plain) as file:
+            found = decode(file.read(SECRET_BYTES_MAX), "replace").strip()
     except FileError as error:
         if error.is_missing:
             remedy = "name the folder that the worker has as its root, and start that worker once"
@@ -45,22 +47,32 @@ def host_id(root: str | os.PathLike[str]) -> str:
 
 def ensure_host_id(root: str | os.PathLike[str]) -> str:
     """Read the id of a root, and draw one first if it has none. For workers. Raises `HostError`."""
-    path = Path(root, HOST_FILE)
-    if not os.path.lexists(path):
+    if not os.path.lexists(Path(root, HOST_FILE)):
         name = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().partition(".")[0].lower()).strip("-")[:40] or "host"
-        drawn = f"{name}-{secrets.token_hex(8)}"
-        whole = path.with_name(f"{HOST_FILE}-{drawn}")
         try:
-            create_file(whole, f"{drawn}\n")
-            whole.chmod(0o644)  # applications of other users read it
-            with suppress(FileExistsError):  # another worker was faster
-                os.link(whole, path)
-            whole.unlink()
-            sync_folder(path.parent)
+            with pinned(real_path(root)) as folder:
+                store_mark(folder / HOST_FILE, f"{name}-{secrets.token_hex(8)}")
         except OSError as error:
             remedy = "create the folder, and let this user write to it"
             raise HostError(f"no host id can be stored in {os.fspath(root)}: {error.strerror}; {remedy}") from error
     return host_id(root)
+
+
+def store_mark(path: Path, text: str, *, replace: bool = False) -> None:
+    """Store a line that every user can read. It gets its name only when it is complete. Raises `OSError`."""
+    whole = path.with_name(f"{path.name}-{secrets.token_hex(8)}")
+    try:
+        with open(whole, "xb", opener=open_plain) as file:
+            if hasattr(os, "fchmod"):
+                os.fchmod(file.fileno(), 0o644)
+            file.write(f"{text}\n".encode())
+            file.flush()
+            os.fsync(file)
+        with suppress(FileExistsError):  # another worker was faster
+            whole.replace(path) if replace else os.link(whole, path, follow_symlinks=False)
+    finally:
+        whole.unlink(missing_ok=True)
+    sync_folder(path.parent)
 
 
 def holder_host() -> str:

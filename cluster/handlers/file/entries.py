@@ -236,6 +236,8 @@ def _create_folder(above: int, name: bytes, unfinished: bytes, mode: int, user: 
         os.rmdir(unfinished, dir_fd=above)
     os.mkdir(unfinished, stat.S_IRWXU, dir_fd=above)
     with closing(open_directory(above, unfinished, to_list=True)) as folder:
+        if os.listdir(folder):  # noqa: PTH208 - by descriptor
+            raise TrashError(f"the new folder {name.decode()!r} was replaced by another one; repeat this")
         for owners in ((-1, group), (user, -1)):
             with contextlib.suppress(PermissionError):  # only root may give a folder away
                 os.fchown(folder, *owners)

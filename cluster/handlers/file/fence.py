@@ -31,9 +31,11 @@ import re
 import struct
 import threading
 import time
+from collections.abc import Collection
 from typing import Any
 
 from garbagetruck.base.platforms import fcntl
+from garbagetruck.base.privileged import open_plain, pinned
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES
 
@@ -45,6 +47,7 @@ IDLE_S_MAX = 3.0
 """After this, the file is closed. While it is open, its volume can be neither unmounted nor made read-only."""
 
 LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
+NOT_OURS = "if a node or worker wrote it, make it a plain file of this user; otherwise remove it"
 
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
 _TABLE_AT = 4_096
@@ -134,9 +137,11 @@ class Fence:
     `with` holds the lock, for a few file system calls. It raises `FenceBusyError`, `FenceUnusableError`, `OSError`.
     """
 
-    def __init__(self, root: str, cluster_id: str) -> None:
-        name = hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()
-        self._path = f"{root}/{RESERVED_PREFIX}fence-{name}"
+    def __init__(self, root: str, cluster_id: str, owners: Collection[int] = ()) -> None:
+        """`root` has no links. `owners` is as for `open_plain`."""
+        self._root, self._owners = root, owners
+        self._name = f"{RESERVED_PREFIX}fence-{hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()}"
+        self._path = f"{root}/{self._name}"
         self._mutex = threading.Lock()
         self._descriptor = -1
         self._file = (0, 0)
@@ -215,11 +220,12 @@ class Fence:
 
     def _open(self) -> None:
         try:
-            self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+            with pinned(self._root) as folder:
+                self._descriptor = open_plain(folder / self._name, os.O_RDWR | os.O_CREAT, self._owners)
         except OSError as error:
-            raise FenceUnusableError(
-                error.errno, f"the lock {self._path} cannot be opened: {error.strerror}"
-            ) from error
+            remedy = f"; {NOT_OURS}" if self._owners and os.path.lexists(self._path) else ""
+            message = f"the lock {self._path} cannot be opened: {error.strerror}{remedy}"
+            raise FenceUnusableError(error.errno, message) from error
         status = os.fstat(self._descriptor)
         self._file = (status.st_dev, status.st_ino)
         self._checked = False

@@ -403,7 +403,7 @@ class FileHandler(BatchHandler):
     def _fence(self, root: Root, cluster_id: str) -> Fence:
         key = (root.name, cluster_id)
         if key not in self._fences:
-            self._fences[key] = Fence(root.real, cluster_id)
+            self._fences[key] = Fence(root.real, cluster_id, self._markers.owners)
         return self._fences[key]
 
     async def _purge(self, name: str) -> None:
@@ -447,7 +447,7 @@ class FileHandler(BatchHandler):
         return state.identity
 
     def _resolve_all(self) -> list[Root]:
-        return [replace(root, real=os.path.realpath(root.configured)) for root in self._roots]
+        return [replace(root, real=self._markers.resolve(root.configured)) for root in self._roots]
 
     def _set_roots(self, roots: Sequence[Root]) -> None:
         if tuple(roots) != self._roots:
@@ -456,7 +456,7 @@ class FileHandler(BatchHandler):
     def _examine_all(self) -> list[RootState]:
         """Blocks. Raises `OSError` for a root whose targets cannot be derived; `probe` reports other problems."""
         for root in self._roots:
-            problem = problem_with(root.configured) or spelling_problem(root.configured)
+            problem = problem_with(root.configured) or spelling_problem(root.real)
             if problem is not None:
                 raise OSError(problem)
         return [self._examine(RootState(root)) for root in self._roots]
@@ -469,8 +469,9 @@ class FileHandler(BatchHandler):
             try:
                 await self._refresh(name)
                 if (state := self._states[name]) is not prepared and state.identity and self._markers.cluster_id:
+                    fence = Fence(state.root.real, self._markers.cluster_id, self._markers.owners)
                     with contextlib.suppress(OSError, FenceBusyError):
-                        await self._run_blocking(Fence(state.root.real, self._markers.cluster_id).prepare)
+                        await self._run_blocking(fence.prepare)
                         prepared = state
             except Exception:  # noqa: BLE001 - for example, no thread is available; the next try may work
                 _log.exception("file_root_not_examined", handler=self._name, root=name)

@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 
 from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.base.privileged import pinned
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import TRASH
 
@@ -38,7 +39,8 @@ def markers_above(real: str) -> Iterator[Path]:
     """The nodes' markers at and above a folder. Those of a node that has it under another path take a search."""
     for folder in _upwards(real):
         yield from filter(os.path.lexists, [folder / f"{MARKER_PREFIX}{digest_of(str(folder))}"])
-        yield from (Path(each) for each in islice(_entries(folder), ENTRIES_MAX) if each.name.startswith(MARKER_PREFIX))
+        names = (each.name for each in islice(_entries(folder), ENTRIES_MAX))
+        yield from (folder / name for name in names if name.startswith(MARKER_PREFIX))
 
 
 def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
@@ -46,15 +48,16 @@ def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
     folders, left = deque([real]), ENTRIES_MAX
     while folders:
         folder = folders.popleft()
-        if folder != real and os.path.lexists(Path(folder, HOST_FILE)):
-            yield Path(folder, HOST_FILE)
+        with contextlib.suppress(OSError), pinned(folder) as held:
+            if folder != real and os.path.lexists(held / HOST_FILE):
+                yield Path(folder, HOST_FILE)
         for entry in islice(_entries(folder), left) if left else ():
-            left -= 1
+            left, path = left - 1, f"{folder}/{entry.name}"
             if folder != real and entry.name.startswith(MARKER_PREFIX):
-                yield Path(entry)
+                yield Path(path)
             with contextlib.suppress(OSError):
-                if entry.name != TRASH and entry.path not in mount_points and entry.is_dir(follow_symlinks=False):
-                    folders.append(entry.path)
+                if entry.name != TRASH and path not in mount_points and entry.is_dir(follow_symlinks=False):
+                    folders.append(path)
 
 
 def conflict(real: str, mark: Path) -> str:
@@ -75,5 +78,5 @@ def _upwards(real: str) -> list[Path]:
 
 
 def _entries(folder: str | Path) -> Iterator[os.DirEntry[str]]:
-    with contextlib.suppress(OSError), os.scandir(folder) as entries:
+    with contextlib.suppress(OSError), pinned(folder) as held, os.scandir(held) as entries:
         yield from entries

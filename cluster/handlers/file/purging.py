@@ -8,6 +8,7 @@ All of this blocks. Must not know: the event loop, claims.
 """
 
 import contextlib
+import errno
 import math
 import os
 import time
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
 from garbagetruck.base.printing import printable
+from garbagetruck.base.privileged import is_root, open_plain
 from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
@@ -43,6 +45,8 @@ OLDEST_MAX = 5_000
 PURGED_EARLY = "trash_purged_early"
 BYPASSED = "trash_bypassed"
 _CLOCK_BYTES = 20
+_PLANTED = frozenset({errno.ELOOP, errno.EINVAL, errno.EPERM})
+"""How `open_plain` refuses a file."""
 
 
 def wall_ms() -> int:
@@ -68,11 +72,11 @@ class RunningClock:
 
     def synchronize(self, trash: Trash) -> int:
         """Catch up with the stored value, store this one, and return it. Raises `OSError`."""
-        flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+        owners = [os.fstat(trash.descriptor).st_uid] if is_root() else []
         try:
-            file = os.open("clock", flags, 0o600, dir_fd=trash.descriptor)
+            file = open_plain("clock", os.O_RDWR | os.O_CREAT, owners, dir_fd=trash.descriptor)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_ROOM | _PLANTED:
                 raise
             return self._catch_up(b"")  # a full disk must still be purged
         with closing(file):

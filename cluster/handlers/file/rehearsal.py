@@ -10,9 +10,9 @@ import contextlib
 import os
 import secrets
 import shutil
-from pathlib import Path
 
 from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.base.privileged import pinned
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import Note, opened_trash, thing_name, trash_problem
@@ -37,8 +37,7 @@ def owner_of_new_files(folder: int) -> int | None:
     """
     name = probe_name()
     try:
-        _touch(folder, name)
-        return os.stat(name, dir_fd=folder).st_uid
+        return _touch(folder, name).st_uid
     except OSError as error:
         for earlier in (ID_FILE, HOST_FILE) if error.errno in NO_ROOM else ():
             if os.access(earlier, os.W_OK, dir_fd=folder, effective_ids=True, follow_symlinks=False):
@@ -50,13 +49,14 @@ def owner_of_new_files(folder: int) -> int | None:
 
 
 def spelling_problem(root: str) -> str | None:
-    """Check whether the file system ignores case or Unicode form. Creates temporary files."""
+    """Check whether the file system ignores case or Unicode form. Creates temporary files. `root` has no links."""
     for written, other in _SPELLINGS:
         name = probe_name()
-        with contextlib.suppress(OSError, UnicodeEncodeError):  # the disk is full, or the locale lacks this letter
-            Path(root, name + written).touch(exist_ok=False)
-            is_found = os.path.lexists(Path(root, name + other))
-            Path(root, name + written).unlink()
+        # The disk may be full, and the locale may lack a letter.
+        with contextlib.suppress(OSError, UnicodeEncodeError), pinned(root) as folder:
+            (folder / (name + written)).touch(exist_ok=False)
+            is_found = os.path.lexists(folder / (name + other))
+            (folder / (name + written)).unlink()
             if is_found:
                 return (
                     f"the root {root} ignores case or Unicode form, so one file would have two targets; "
@@ -106,5 +106,6 @@ def _trash_and_purge(folder: int, file: str, stage: str, owner: int | None) -> N
         shutil.rmtree(stage, ignore_errors=True, dir_fd=folder)
 
 
-def _touch(folder: int, name: str) -> None:
-    os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder))
+def _touch(folder: int, name: str) -> os.stat_result:
+    with closing(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)) as file:
+        return os.fstat(file)

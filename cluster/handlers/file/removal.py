@@ -285,7 +285,8 @@ class Removal:
                 self._check_mounts(parent)
             while (inode := self._step(batch, parent)) is not None:
                 batch.release()
-                empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress)
+                root = self.place.root.real
+                empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress, root)
         if self._to_erase:
             batch.release()
             self._erase(batch.folders.root())
@@ -423,9 +424,8 @@ class Removal:
         else:
             table.note(self.place.target, self._partial_mark())
             try:
-                empty_tree(
-                    parent, name, status.st_ino, self._device, lambda: left > 0 and self._has_turn(), note_progress
-                )
+                goes_on, root = lambda: left > 0 and self._has_turn(), self.place.root.real
+                empty_tree(parent, name, status.st_ino, self._device, goes_on, note_progress, root)
             finally:
                 self._identity = identity(os.fstat(descriptor))
             if not self.call.may_proceed():

@@ -66,11 +66,16 @@ class Markers:
         """Without `data_dir` it remembers until the process ends. `joined`: other nodes had the roots first."""
         self.cluster_id = cluster_id
         """Names the roots' lock. Empty while it is not known."""
+        self.owners: tuple[int, ...] = ()
+        """The users whose lock is trusted. Empty: any."""
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
         self._seen: dict[str, str] = {}
         """The latest id, by the digest of the root's path. Empty if none is known."""
         self._waits_until_s: dict[str, float] = {}
+
+    def resolve(self, configured: str) -> str:
+        return os.path.realpath(configured)
 
     def is_marked(self, real: str, folder: int) -> bool:
         """Whether the open `folder` has the marker of the root at the path `real`. Raises `OSError`."""

@@ -1,10 +1,14 @@
 """Decides which entries of a trash an operator means, which version of a path comes back, and in which order."""
 
+import errno
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from garbagetruck.base.privileged import pinned
 from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError
+
+_NOT_HELD = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 class SelectionError(TrashError):
@@ -151,17 +155,19 @@ def _upwards(path: str) -> list[str]:
 
 def _holds(trash: RootTrash, folder: Entry, path: str) -> bool:
     """Whether a trashed folder may hold a path. If it cannot be read, it may."""
+    above, _, name = trash.location_within(folder, path).rpartition("/")
     try:
-        os.lstat(trash.location_within(folder, path))
+        with pinned(above) as held:
+            (held / name).lstat()
     except OSError as error:
-        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+        return error.errno not in _NOT_HELD
     return True
 
 
 def _holds_prefix(trash: RootTrash, folder: Entry, prefix: str) -> bool:
     above, _, start = trash.location_within(folder, prefix).rpartition("/")
     try:
-        with os.scandir(above) as entries:
+        with pinned(above) as held, os.scandir(held) as entries:
             return any(each.name.startswith(start) for each in entries)
     except OSError as error:
-        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+        return error.errno not in _NOT_HELD

@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from garbagetruck.base.privileged import pinned
+
 BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 ENTRIES_MAX = 10_000
@@ -54,14 +56,14 @@ def bytes_within(folder: str, goes_on: Callable[[], bool] = lambda: True) -> int
 
 
 def sizes_within(folder: str) -> Iterator[Size]:
-    """One size for each thing below a folder. Raises `OSError`."""
+    """One size for each thing below a folder, whose path has no links. Raises `OSError`."""
     folders, names = [folder], Counter[int]()
     while folders:
-        with os.scandir(folders.pop()) as entries:
+        with pinned(folder := folders.pop()) as held, os.scandir(held) as entries:
             for entry in entries:
                 status = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(status.st_mode):
-                    folders.append(entry.path)
+                    folders.append(f"{folder}/{entry.name}")
                 elif status.st_nlink > 1:
                     names[status.st_ino] += 1
                 yield size_of(status, names.get(status.st_ino, 1))

@@ -43,6 +43,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     empty_tree,
     look,
     open_directory,
+    path_of,
     rename_no_replace,
 )
 
@@ -89,11 +90,11 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 def has_note(root: int, key: str, owner: int | None) -> bool:
     """Whether the trash may know this key. It takes no lock: a note is only renamed in the order of these looks."""
-    path = f"{TRASH}/{key[:2]}/{key}"
     try:
-        return look(root, path.encode()) is not None or look(root, f"{path}.{RESTORED}".encode()) is not None
+        with closing(open_directory(root, TRASH.encode())) as top, closing(open_directory(top, key[:2].encode())) as at:
+            return look(at, key.encode()) is not None or look(at, f"{key}.{RESTORED}".encode()) is not None
     except OSError as error:
-        if error.errno in (errno.ENOTDIR, errno.ELOOP) or (
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV) or (
             error.errno == errno.EACCES and _is_foreign(root, key, owner)
         ):
             return False  # it is not ours, and never held the key
@@ -374,9 +375,9 @@ def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool
 
 
 def _hand_over(lock: int, owner: int) -> None:
-    """Give a lock that root may just have created to the trash's owner."""
+    """Give a lock that root may just have created to the trash's owner. A hard link to another file is none."""
     status = os.fstat(lock)
-    if status.st_uid != owner and status.st_size == 0 and status.st_nlink == 1:
+    if status.st_uid != owner and status.st_size == 0 and status.st_nlink == 1 and path_of(lock).endswith("/lock"):
         os.fchown(lock, owner, -1)
 
 

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Self
 
 from garbagetruck.base.platforms import IS_LINUX
+from garbagetruck.base.privileged import is_root, pinned
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
 
@@ -381,31 +382,34 @@ def subvolume_within(directory: str, device: int, goes_on: Callable[[], bool]) -
     """A folder of another device below a real path. No table of mounts lists the subvolumes of btrfs."""
     folders = [directory]
     while folders and goes_on():
-        with contextlib.suppress(OSError), os.scandir(folders.pop()) as entries:
+        with contextlib.suppress(OSError), pinned(folder := folders.pop()) as held, os.scandir(held) as entries:
             for entry in (each for each in entries if each.is_dir(follow_symlinks=False)):
                 if device_of(entry.stat(follow_symlinks=False)) != device:
-                    return entry.path
-                folders.append(entry.path)
+                    return f"{folder}/{entry.name}"
+                folders.append(f"{folder}/{entry.name}")
     return None
 
 
-def empty_tree(
+def empty_tree(  # noqa: PLR0917 - it was released with six
     directory: int,
     name: bytes,
     inode: int,
     device: int,
     may_proceed: Callable[[], bool],
     on_removed: OnRemoved,
+    within: str = "",
 ) -> None:
     """Remove all that is in a directory, but not the directory. Links in it are removed, not followed.
 
     `inode` is that of the directory to empty; another one is left alone. Asks `may_proceed` before each removal, and
     calls `on_removed` after it. An entry that cannot be removed is passed over, and the first one is named by an
     `OSError` at the end. Also raises `StoppedError` and `ForbiddenError`. What was removed stays removed.
+
+    Root stops in a folder that a user has moved out of the real path `within`, by default that of `directory`.
     """
     with _entered(directory, name, device) as top:
         if os.fstat(top).st_ino == inode:
-            _Emptying(device, may_proceed, on_removed).run(top)
+            _Emptying(device, may_proceed, on_removed, f"{within or path_of(directory)}/" if is_root() else "").run(top)
 
 
 @dataclass(slots=True)
@@ -425,7 +429,8 @@ class _Level:
 class _Emptying:
     """One depth-first walk. Only the current folder is open, so any depth works: the way up is `..`, and is checked."""
 
-    def __init__(self, device: int, may_proceed: Callable[[], bool], on_removed: OnRemoved) -> None:
+    def __init__(self, device: int, may_proceed: Callable[[], bool], on_removed: OnRemoved, within: str) -> None:
+        self._within = within
         self._device = device
         self._may_proceed = may_proceed
         self._on_removed = on_removed
@@ -469,8 +474,7 @@ class _Emptying:
         level.listed = True
 
     def _descend(self, name: bytes) -> None:
-        if not self._may_proceed():
-            raise StoppedError
+        self._check_turn()
         try:
             with _entered(self._current, name, self._device) as below:
                 self._move_to(_open_to_empty(below))
@@ -487,6 +491,13 @@ class _Emptying:
             raise OSError(errno.EBUSY, f"{self._path(name)} was moved while it was being emptied")
         self._remove_folder(name)
 
+    def _check_turn(self) -> None:
+        if not self._may_proceed():
+            raise StoppedError
+        with contextlib.suppress(OSError):  # the kernel tells no path of more than 4,095 bytes
+            if self._within and not path_of(self._current).startswith(self._within):
+                raise ForbiddenError("a folder was moved out of the root while it was being emptied")
+
     def _move_to(self, descriptor: int) -> None:
         former, self._current = self._current, descriptor
         os.close(former)
@@ -499,8 +510,7 @@ class _Emptying:
         """Return whether the entry is gone. If it is not, `cause` is the better explanation."""
         try:
             status = os.stat(name, dir_fd=self._current, follow_symlinks=False)
-            if not self._may_proceed():
-                raise StoppedError
+            self._check_turn()
             remove(name, dir_fd=self._current)
         except FileNotFoundError:
             return True  # an earlier attempt may still be running

@@ -1,21 +1,29 @@
 """The root of a worker: a folder on one host, which serves one handler and which nobody else cleans.
 
 Its host id does what the marker does in a node's root: a folder without that id is not the root.
+
+Ordinary users may write there while the worker runs as root. It then trusts only files of its own, and those of the
+folder's owner, who may have run the worker before.
 """
 
-import fcntl
 import os
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
 from typing_extensions import override
 
-from garbagetruck.base.hosts import HostError, ensure_host_id, host_id
+from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, store_mark
+from garbagetruck.base.privileged import is_root, open_plain, pinned
 from garbagetruck.base.roots import HANDLER_FILE
+from garbagetruck.cluster.handlers.file.fence import NOT_OURS
 from garbagetruck.cluster.handlers.file.markers import conflict, hosts_above, markers_above, marks_below
+from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
 from garbagetruck.cluster.handlers.file.roots import Markers, mount_points, problem_with
+from garbagetruck.cluster.handlers.file.trash import TRASH
+from garbagetruck.cluster.handlers.file.walk import closing, path_of
 
-_FILE_CHARACTERS_MAX = 256
+_FILE_BYTES_MAX = 256
 
 
 class HostRoot(Markers):
@@ -27,7 +35,8 @@ class HostRoot(Markers):
         self.real = real
         self.host = ""
         self._handler = handler
-        self._handler_file = Path(real, HANDLER_FILE)
+        self._owner = -1
+        """Of the files that this process creates there."""
 
     def open(self) -> None:
         """Check the folder, and read or draw its host id."""
@@ -35,32 +44,65 @@ class HostRoot(Markers):
             raise HostError("the root is /; name a folder below that")
         if problem := problem_with(self.real):
             raise HostError(problem)
-        marks = chain(hosts_above(str(Path(self.real).parent)), markers_above(self.real))
-        if os.path.lexists(self._handler_file):
-            self.claim()
-        else:  # later, whoever comes to a folder below finds this root above it
+        try:
+            with pinned(self.real) as folder, closing(os.open(folder, os.O_PATH)) as descriptor:
+                self._owner = os.geteuid() if (owner := owner_of_new_files(descriptor)) is None else owner
+                self.owners = (0, self._owner, folder.stat().st_uid) if is_root() else ()
+                has_id, is_bound = self._read(folder, HOST_FILE), self._is_bound(folder)
+        except OSError as error:
+            raise HostError(f"the root {self.real} cannot be opened: {error.strerror}") from error
+        above = str(Path(self.real).parent)
+        # Whoever comes later to this folder, or to one below it, finds the id.
+        marks = chain(hosts_above(above), markers_above(above if has_id and is_bound else self.real))
+        if not is_bound:
             marks = chain(marks, marks_below(self.real, mount_points()))
         if mark := next(marks, None):
             raise HostError(conflict(self.real, mark))
         self.host = ensure_host_id(self.real)
 
     def claim(self) -> None:
-        """Bind the root to the handler. Call it once the cluster knows the handler, so that no typo is stored."""
+        """Bind the root to the handler. Call it once the cluster knows the handler, so that no typo is stored.
+
+        Programs of all users read that file, and take its owner for the user who cleans here.
+        """
         try:
-            with self._handler_file.open("a+", encoding="utf-8", errors="replace") as file:
-                fcntl.flock(file, fcntl.LOCK_EX)
-                file.seek(0)
-                if not (served := file.read(_FILE_CHARACTERS_MAX).strip()):
-                    file.write(f"{self._handler}\n")
-                    file.flush()
-                    os.fsync(file.fileno())
+            with pinned(self.real) as folder:
+                file = folder / HANDLER_FILE
+                if not os.path.lexists(file):
+                    store_mark(file, self._handler)
+                is_bound, found = self._is_bound(folder), file.lstat()
+                try:
+                    if not is_bound or found.st_uid != self._owner or found.st_mode & 0o446 != 0o444:  # noqa: PLR2004
+                        store_mark(file, self._handler, replace=True)
+                except OSError:  # a full disk must still be cleaned
+                    if not (is_bound and os.access(file, os.W_OK)):
+                        raise
         except OSError as error:
-            raise HostError(f"{self._handler_file}: {error.strerror}; let this user write to it") from error
-        if served not in {"", self._handler}:
+            raise HostError(f"{self.real}/{HANDLER_FILE}: {error.strerror}; let this user write to it") from error
+
+    def _is_bound(self, folder: Path) -> bool:
+        """Whether the root is bound to a handler. Raises if that is another one."""
+        if (served := self._read(folder, HANDLER_FILE)) not in {"", self._handler}:
             raise HostError(
                 f"the root {self.real} serves the handler {served!r}, so one file would have two targets; give each "
-                f"handler its own folder, or, if {served!r} has no resources here any more, remove {self._handler_file}"
+                f"handler its own folder, or, if {served!r} has no resources here any more, remove "
+                f"{self.real}/{HANDLER_FILE}"
             )
+        return bool(served)
+
+    def _read(self, folder: Path, name: str) -> str:
+        try:
+            with closing(open_plain(folder / name, os.O_RDONLY, self.owners)) as file:
+                return os.read(file, _FILE_BYTES_MAX).decode(errors="replace").strip()
+        except FileNotFoundError:
+            return ""
+        except OSError as error:
+            raise HostError(f"{self.real}/{name} cannot be used: {error.strerror}; {NOT_OURS}") from error
+
+    def make_trash(self) -> None:
+        """Otherwise any user could take its name first. The first cleanup reports a problem."""
+        with suppress(OSError), pinned(self.real) as folder:
+            (folder / TRASH).mkdir(0o700)
 
     def verify(self) -> None:
         """Raise unless the folder at the root's path still has its host id."""
@@ -76,7 +118,13 @@ class HostRoot(Markers):
         )
 
     @override
+    def resolve(self, configured: str) -> str:
+        return self.real
+
+    @override
     def problem(self, real: str, folder: int) -> str | None:
+        if real != self.real or path_of(folder) != real:
+            return f"the root is another folder now: {self.real} leads through a link; start the worker again"
         try:
             self.verify()
         except HostError as error:
