@@ -93,9 +93,7 @@ def _commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_st
         yield "# Found the cluster. Each machine needs the package, and must let you in with ssh and sudo."
         yield f"sh {file('send')} --bootstrap {founder}"
     if new:
-        yield (
-            "# Add the other machines. They must mount the same roots." if folder.is_new else "# First share the roots."
-        )
+        yield "# Add the other machines. Each must mount the same storage at every root."
         yield from (f"sh {file('send')} --join {host}" for host in new)
     if new or not folder.is_new:
         yield "# Give all machines the current files."

@@ -78,7 +78,7 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
         back = bool(added.version)  # only a former member has reported a version
         note(
             f"{member_id} is "
-            + ("taken back" if back else "let in; start it with `garbagetruck serve --join --config FILE`")
+            + ("taken back" if back else "let in; unless it runs, start it with `garbagetruck serve --join`")
         )
         if wait:
             await _wait(invocation, truck, member_id, wait_timeout, "joins", "has no vote yet", _votes)

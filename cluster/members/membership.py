@@ -160,7 +160,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
 
     async def _promote(self, member: MemberRecord, epoch: int) -> str:
         if not member.disk_id or not member.version:
-            return "no node has come under this name yet; start it with `garbagetruck serve --join`"
+            return "no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
         level = self._machine.feature_level
         if own_level(member) < level:
             return f"it has feature level {own_level(member)}, and the cluster {level}: start it with a newer version"

@@ -1,4 +1,6 @@
-# Three nodes on one host. docs/operations/deploy/compose.md shows how to make the secrets and found the cluster.
+# Three nodes on one host, without `garbagetruck init`; init.yaml is simpler. User 10001 must own ./uploads and
+# ./secrets. That needs grants.toml, a token of the role `monitor` in monitor.token, and but for the authorities' keys
+# the files of `garbagetruck tls init compose --node n1 --node n2 --node n3 --api localhost,n1,n2,n3`.
 name: garbagetruck
 
 x-node: &node

@@ -45,10 +45,10 @@ def load(site):
             if done.wait(0.1):
                 return
 
-    tls = garbagetruck.Tls(authority=site.desk / "tls/api-ca.pem")
+    tls = garbagetruck.Tls(authority=site.operator / "tls/api-ca.pem")
     with ExitStack() as stack:
-        enter = stack.enter_context
-        truck = enter(garbagetruck.connect_sync(site.endpoints, token=site.desk / "app.token", tls=tls, timeout=30))
+        enter, token = stack.enter_context, site.operator / "app.token"
+        truck = enter(garbagetruck.connect_sync(site.endpoints, token=token, tls=tls, timeout=30))
         sessions = [enter(truck.session(holder=f"app-{each}", ttl=SESSION_TTL_S)) for each in range(SESSIONS)]
         working = enter(ThreadPoolExecutor(1)).submit(work)
         try:

@@ -10,3 +10,4 @@ dependencies:
   - kubernetes-helm=4.2.0
   - kubernetes-server=1.34.3
   - nginx=1.31.1           # a proxy that resets streams
+  - shellcheck=0.11.0

@@ -10,8 +10,6 @@ import secrets
 import shlex
 import shutil
 import signal
-import socket
-import stat
 import subprocess
 import sys
 from contextlib import suppress
@@ -25,7 +23,6 @@ from tests.cluster_fixtures.pages import Reader, blocks
 from tests.deploy.files import CONFIG, unit
 from tests.support.waiting import until
 
-COMMAND = str(Path(sys.executable).with_name("garbagetruck"))
 OWN_PATHS = re.compile(r"(?<!\w)/(etc/garbagetruck|run/secrets|var/lib/garbagetruck)")
 
 
@@ -41,6 +38,8 @@ class Site:
     def __init__(self, folder):
         self.folder, self.desk = folder, folder / "desk"
         self.uploads = self.desk / "uploads"
+        self.operator = self.desk
+        """The folder with the tokens and `tls`."""
         self.desk.mkdir()
         self.net = f"127.{1 + secrets.randbelow(250)}.{secrets.randbelow(250)}.1"
         self.endpoints = ",".join(f"{self.address(node)}:7601" for node in self.founders)
@@ -81,7 +80,7 @@ class Site:
 
     def type(self, command, node=None):
         print("$", command)
-        if re.match(r"export |\w+\(\)", command):
+        if re.match(r"export |\. |\w+\(\)", command):
             self.definitions.append(self.local(command))
         elif re.match("(systemctl|docker|helm|kubectl) ", command):
             self.play(shlex.split(command), node)
@@ -109,14 +108,20 @@ class Site:
         assert all(host.startswith((self.net, "$")) for host in hosts), f"{hosts} are not all on loopback"
         return text.replace("/srv/uploads", str(self.uploads)).replace("/srv/scratch", str(self.desk / "scratch"))
 
-    def put(self, node, path, text):
-        self.path(node, path).parent.mkdir(parents=True, exist_ok=True)
-        self.path(node, path).write_text(self.local(text, node))
+    def mount(self, node, source, path):
+        """Give a node a copy of a file or folder. A configuration in it gets this site's addresses and paths."""
+        target = self.path(node, path)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        if source.is_dir():
+            shutil.copytree(source, target, dirs_exist_ok=True)
+            source, target = source / "node.toml", target / "node.toml"
+        if source.exists():
+            target.write_text(self.local(source.read_text(), node))
 
-    def launch(self, node, arguments, variables):
+    def launch(self, node, arguments, variables, program="garbagetruck"):
         variables = {name: self.local(value, node) for name, value in variables.items()}
         with (self.folder / f"{node}.log").open("ab") as log:
-            command = [COMMAND, *(self.local(each, node) for each in arguments)]
+            command = [Path(sys.executable).with_name(program), *(self.local(each, node) for each in arguments)]
             return subprocess.Popen(
                 command,
                 env=os.environ | variables,
@@ -139,82 +144,63 @@ class Site:
 
 
 class Systemd(Site):
-    """All processes have the test's user. The sticky bit marks a file that `chown` gave to the node's user."""
+    """The production page's three machines, for tests that reach into them. `machines.py` runs the real `send`."""
 
     page = "docs/operations/production.md"
-    spellings = (
-        (r"cluster\.toml > node\.toml", "cluster.toml | sed -f {folder}/$node/local.sed > node.toml"),
-        (r"ssh root@\$node\.example\.com 'cd (.*)'", r"(cd {folder}/$node\1)"),
-        (r"root@\$node\.example\.com:", "{folder}/$node"),
-        (r"\$node\.example\.com", "{net}${{node#n}}"),
-        (r"n(\d)\.example\.com", r"{net}\1"),
-        (r"\bscp ", "cp "),
-        (r"\bchown -h garbagetruck: ", "chmod +t "),
-        (r"runuser -u \w+ -- |-o garbagetruck -g garbagetruck ", ""),
-    )
+    spellings = ((r"n(\d)\.example\.com", r"{net}\1"), (r"sudo (-u \w+ )?", ""))
 
     def __init__(self, folder, database):
         super().__init__(folder)
         self.spellings += ((r"garbagetruck@db\.example\.com", database),)
+        self.operator = self.desk / "production"
         self.uploads.mkdir()
-        (self._preparation,) = (each.commands for each in blocks(self.page) if each.heading == "Prepare each machine")
 
-    def prepare(self, *nodes):
-        """Make new machines, with the page's folders. test_image.py runs all commands of that section."""
-        (folders,) = (each for each in self._preparation if each.startswith("install -d"))
+    def wipe(self, *nodes):
         for node in nodes:
-            shutil.rmtree(self.folder / node, ignore_errors=True)
-            self.reader.run(self.local(folders, node))
-            (self.folder / node / "local.sed").write_text(
-                f"s#n\\([0-9]\\)\\.example\\.com#{self.net}\\1#\n"
-                f"s#\\(\\[::\\]\\|127\\.0\\.0\\.1\\):7\\([0-9]01\\)\\b#{self.address(node)}:7\\2#\n"
-                f"s#/var/lib/garbagetruck\\|/etc/garbagetruck#{self.folder / node}&#\n"
-                f"s#/srv/uploads#{self.uploads}#\n"
-            )
+            shutil.rmtree(self.folder / node)
 
     def type(self, command, node=None):
-        if command.startswith("/opt/garbagetruck/bin/pip "):
-            assert command in self._preparation
-            return ""
-        if node and not command.startswith("chown "):
-            config = self.path(node, CONFIG)
-            assert set(re.findall(r'"(\S+):7\d01"', config.read_text())) <= {self.net + each for each in "12345"}
-            files = [each for each in config.parent.iterdir() if each.is_file()]
-            assert [each for each in files if not each.stat().st_mode & stat.S_ISVTX] == [], "root owns these"
+        if found := re.fullmatch(r"sh production/send (?:(--\w+) )?(n\d)\.example\.com", command):
+            return self._send(*found.groups())
+        if command.startswith("sudo systemctl "):
+            assert command == "sudo systemctl enable --now garbagetruck"
+            return self._start(node)
         return super().type(command, node)
 
-    def play(self, words, node):
-        service, (_, *verb, name) = unit(), words
-        assert name == "garbagetruck"
-        if verb in (["stop"], ["restart"]):
-            self.stop(node, service["KillSignal"], int(service["TimeoutStopSec"]))
-        else:
-            assert verb in (["start"], ["enable", "--now"])
-        if verb != ["stop"]:
-            self._start(node, service)
+    def _send(self, mode, node):
+        self.type("garbagetruck init production")
+        host = self.address(node)
+        self.mount(node, self.operator / host, "/etc/garbagetruck")
+        if mode:
+            self.type(f"garbagetruck serve --config {CONFIG} {mode} --init-only", node)
+            self._start(node)
+            (self.operator / host / "founder").unlink(missing_ok=True)
+        if mode == "--join":
+            addresses = f"--api {host}:7601 --http {host}:7201 --raft {host}:7301 --peer {host}:7501"
+            self.type(f"garbagetruck member add {host} {addresses}")
+        return ""
 
-    def _start(self, node, service):
-        name = secrets.token_hex()
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
-            notices.bind(f"\0{name}")
-            notices.settimeout(int(service["TimeoutStartSec"]))
-            variables = {"NOTIFY_SOCKET": f"@{name}", "WATCHDOG_USEC": f"{service['WatchdogSec']}000000"}
-            self.processes[node] = self.launch(node, service["ExecStart"].split()[1:], variables)
-            while b"READY=1" not in notices.recv(4_096):
-                pass
+    def _start(self, node):
+        self.processes[node] = self.launch(node, unit()["ExecStart"].split()[1:], {})
+        return ""
 
 
 class Compose(Site):
     page = "docs/operations/deploy/compose.md"
-    spellings = (
-        (r"localhost:760(\d)", r"{net}\1:7601"),
-        (r"\bn(\d):7", r"{net}\1:7"),
-        (r",n(\d)", r",{net}\1"),
-    )
+    spellings = ((r"localhost:760(\d)", r"{net}\1:7601"), (r"(?<!data/)\bn(\d)\b", r"{net}\1"))
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.operator = self.desk / "truck"
 
     def play(self, words, node):
-        project = yaml.safe_load((self.desk / "compose.yaml").read_text())
-        services = project["services"]
+        text, dotenv = (self.desk / "compose.yaml").read_text(), self.desk / ".env"
+        variables = dict(re.findall("(.*?)=(.*)", dotenv.read_text())) if dotenv.exists() else {}
+        project = yaml.safe_load(re.sub(r"\$\{(\w+)(?::-(.*?)|:.*?)?\}", lambda x: x[2] or variables[x[1]], text))
+        profiles = {None, variables.get("COMPOSE_PROFILES")}
+        services = {
+            name: each for name, each in project["services"].items() if each.get("profiles", [None])[0] in profiles
+        }
         match words[1:]:
             case ["compose", "run", "--rm", node, *arguments]:
                 assert self._container(node, services[node], arguments).wait() == 0
@@ -234,10 +220,15 @@ class Compose(Site):
                 raise AssertionError(f"no stand-in for {words}")
 
     def _container(self, node, service, arguments):
-        mounts = {each["target"]: self.desk / each["source"] for each in service["volumes"][1:]}
-        self.put(node, CONFIG, mounts[CONFIG].read_text())
-        shutil.copytree(mounts["/run/secrets"], self.path(node, "/run/secrets"), dirs_exist_ok=True)
-        return self.launch(node, arguments, {"GARBAGETRUCK_SERVE_CONFIG": CONFIG, **service["environment"]})
+        for each in (volume for volume in service["volumes"] if isinstance(volume, dict)):
+            source, target = self.desk / self.local(each["source"]), self.path(node, each["target"])
+            assert source.exists(), "Docker refuses a missing folder"
+            if each.get("read_only"):
+                self.mount(node, source, each["target"])
+            elif OWN_PATHS.match(each["target"]) and not target.is_symlink():
+                target.parent.mkdir(parents=True, exist_ok=True)
+                target.symlink_to(source)
+        return self.launch(node, arguments, {"GARBAGETRUCK_SERVE_CONFIG": CONFIG, **service.get("environment", {})})
 
     def _stop(self, node, service):
         self.stop(node, service["stop_signal"], parse_duration_ms(service["stop_grace_period"]) / 1_000)
@@ -245,10 +236,21 @@ class Compose(Site):
     def _until_healthy(self, node, check):
         def healthy():
             assert self.processes[node].poll() is None
-            with self.launch(node, check["test"][2:], {}) as probe:
+            with self.launch(node, check["test"][2:], {}, check["test"][1]) as probe:
                 with suppress(subprocess.TimeoutExpired):
                     probe.wait(parse_duration_ms(check["timeout"]) / 1_000)
                 probe.kill()
             return probe.returncode == 0
 
         until(healthy, parse_duration_ms(check["start_period"]) / 1_000, period_s=2)
+
+
+class HandMadeCompose(Compose):
+    """Today's compose.yaml and node.toml, with the commands of a release."""
+
+    page = "tests/deploy/released/23adda1e/compose.md"
+    spellings = ((r"localhost:760(\d)", r"{net}\1:7601"), (r"\bn(\d):7", r"{net}\1:7"), (r",n(\d)", r",{net}\1"))
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.operator = self.desk

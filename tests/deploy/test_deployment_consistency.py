@@ -47,11 +47,9 @@ def test_node_configs_are_valid_and_safe(folder):
     assert int(unit()["TimeoutStopSec"]) > 2 * loaded.settings.node.drain_timeout_ms / 1_000 + 10
 
 
-@pytest.mark.parametrize("page", ["production.md", "deploy/compose.md", "deploy/helm.md"])
-def test_the_grant_allows_the_holder_of_the_guide(page):
-    (grants,) = re.findall(
-        r"cat > grants.toml <<EOF\n(.*?)^EOF", (ROOT / "docs/operations" / page).read_text(), re.DOTALL | re.MULTILINE
-    )
+def test_the_chart_page_allows_the_holder_of_the_guide():
+    page = (ROOT / "docs/operations/deploy/helm.md").read_text()
+    (grants,) = re.findall(r"cat > grants.toml <<EOF\n(.*?)^EOF", page, re.DOTALL | re.MULTILINE)
     patterns = tomllib.loads(grants)["app"].get("holders", [])
     holders = re.findall(r'holder="(.*?)"', session_program())
     assert [holder for holder in holders if not any(fnmatchcase(holder, each) for each in patterns)] == []

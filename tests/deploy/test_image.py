@@ -1,4 +1,4 @@
-"""Runs the image's steps, and a machine's preparation, in root folders of their own and without a network.
+"""Runs the image's steps in root folders of their own and without a network.
 
 Debian 12 with its Python 3.11 stands in for the base image. It is kept in the environment; delete it for a newer one.
 """
@@ -16,10 +16,8 @@ from string import Template
 import psutil
 import pytest
 
-from garbagetruck import __version__
 from tests.architecture.checkout import ROOT, committed_paths
-from tests.cluster_fixtures.pages import blocks
-from tests.deploy.files import IMAGE, instructions, run, unit
+from tests.deploy.files import IMAGE, instructions, run
 from tests.programs import leave_out, program
 from tests.support.waiting import until
 
@@ -137,14 +135,3 @@ def test_node_in_image_bootstraps_and_cleans(image, tmp_path):
             print(log.read_text())
             with suppress(psutil.NoSuchProcess):
                 node.kill()
-
-
-def test_a_prepared_machine_has_what_the_unit_needs(work):
-    machine, service = Stage(work, "machine"), unit()
-    machine.apply("WORKDIR", "/checkout")
-    machine.apply("COPY", ". .")
-    (block,) = (each for each in blocks("docs/operations/production.md") if each.heading == "Prepare each machine")
-    machine.run("\n".join(block.commands))
-    for command in ("garbagetruck", service["ExecStart"].split()[0]):
-        assert __version__ in machine.run(f"runuser -u {service['User']} -- {command} version")
-    assert machine.path("/etc/systemd/system/garbagetruck.service").exists()

@@ -43,8 +43,16 @@ def test_hadolint_accepts_the_images():
     run(program("hadolint"), *DEPLOY.glob("*/Dockerfile"))
 
 
-def test_compose_file_is_valid_without_bootstrap():
-    assert "bootstrap" not in run(program("docker-compose"), "--file", DEPLOY / "compose/compose.yaml", "config")
+@pytest.mark.parametrize("name", ["init.yaml", "compose.yaml"])
+def test_compose_file_is_valid_without_bootstrap(name):
+    variables = {"OWNER": "1000:1000", "UPLOADS": "/srv/uploads", "COMPOSE_PROFILES": "three"}
+    config = run(program("docker-compose"), "--file", DEPLOY / "compose" / name, "config", env=variables)
+    assert "bootstrap" not in config
+    assert list(yaml.safe_load(config)["services"]) == ["n1", "n2", "n3"]
+
+
+def test_shellcheck_accepts_the_scripts():
+    run(program("shellcheck"), DEPLOY / "systemd/send", DEPLOY / "systemd/install")
 
 
 @pytest.mark.parametrize("values", ["found=false", EVERY_VALUE], ids=["defaults", "every value"])

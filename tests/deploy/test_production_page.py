@@ -21,11 +21,11 @@ THREE = ("n1", "n2", "n3")
 DATABASE = """
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=db.example.com -addext subjectAltName=DNS:db.example.com \
     -keyout /etc/ssl/private/ssl-cert-snakeoil.key -out /etc/ssl/certs/ssl-cert-snakeoil.pem 2> /dev/null
-chown postgres /etc/ssl/private/ssl-cert-snakeoil.key
+chgrp ssl-cert /etc/ssl/private/ssl-cert-snakeoil.key && chmod 0640 /etc/ssl/private/ssl-cert-snakeoil.key
 cd /etc/postgresql/*/main
-echo "listen_addresses = '*'" >> postgresql.conf
+printf "listen_addresses = '*'\\nport = 5432\\nssl = on\\n" >> postgresql.conf
 echo 'hostssl all all samenet scram-sha-256' >> pg_hba.conf
-systemctl start postgresql
+pg_ctlcluster "$(ls /etc/postgresql)" main start
 su postgres -c "psql -c \\"CREATE ROLE garbagetruck LOGIN PASSWORD 'w0rd'\\""
 su postgres -c "createdb --owner garbagetruck --encoding UTF8 --template template0 garbagetruck"
 """

@@ -116,17 +116,16 @@ class Writes:
 
 def restore(site, lost_from):
     """Follow the page up to its `resume`, and return when that was typed."""
-    site.prepare(*site.founders)
-    site.type("sh send n1")
+    site.wipe(*site.founders)
     print(report := site.follow("Every disk is gone", page=RECOVERY))
     assert int(re.search(r"(?m)^from last index +(\d+)", report)[1]) <= lost_from, "the cut lost no write"
     site.follow("After the restore", page=RECOVERY, part=slice(1))
-    incarnation, config = re.search(r"(?m)^incarnation +(\d+)", report)[1], site.desk / "cluster.toml"
-    config.write_text(config.read_text().replace("[cluster]\n", f"[cluster]\nincarnation = {incarnation}\n"))
+    incarnation, config = re.search(r"(?m)^incarnation +(\d+)", report)[1], site.operator / "cluster.toml"
+    config.write_text(config.read_text().replace("incarnation = 1", f"incarnation = {incarnation}"))
     for node in site.founders[1:]:
-        site.follow("After the restore", page=RECOVERY, part=slice(1, 4), n2=node)
+        site.follow("After the restore", page=RECOVERY, part=slice(1, 2), n2=node)
     resumed_s = time.monotonic()
-    print(site.follow("After the restore", page=RECOVERY, part=slice(4, 5)))
+    print(site.follow("After the restore", page=RECOVERY, part=slice(2, 3)))
     return resumed_s
 
 
@@ -164,7 +163,7 @@ def test_every_disk_is_lost(site, checker, pairs, subtests):
         assert re.search(r"(?m)^(?=.*restore)(?=.*namespace default).* in 6d23h", site.status())
     with subtests.test("the operator ends the wait, and the tickets of what was kept or is in use"):
         end_tickets(site, [each.known[job] for each in writes for job in ("keep", "keep_as", "run")])
-        print(site.follow("After the restore", page=RECOVERY, part=slice(5, 6)))
+        print(site.follow("After the restore", page=RECOVERY, part=slice(3, 4)))
         unneeded = [block.path for each in writes for block in (each.dropped, each.known["keep_as"])]
         until_gone(unneeded, time.monotonic(), 120, "what had waited")
         until_gone(finished_uploads(pairs), time.monotonic(), 120, "later uploads")  # a whole grace has passed now

@@ -23,7 +23,7 @@ from tests.support.waiting import until
 
 PAGE = "docs/operations/moving-a-root.md"
 HANDLERS = '[handlers.uploads]\nkind = "file"\nroots = ["{root}"]\ndirectories = true\ntrash = "7d"\n'
-SEND = "cp cluster.toml next.toml && mv next.toml handlers.toml"
+SEND = "cp production/cluster.toml next.toml && mv next.toml handlers.toml"
 PACE_S = 0.05
 WAITING_TICKETS = 5
 
@@ -116,9 +116,11 @@ def running(services):
 def test_i1_a_root_moves_while_services_write(tmp_path, path):
     program("rsync")
     old, new, beneath, mounts = tmp_path / "srv/uploads", tmp_path / "mnt/uploads", tmp_path / "old", Mounts(tmp_path)
-    (tmp_path / "send").write_text(SEND)
-    (tmp_path / "cluster.toml").write_text(HANDLERS.format(root=old))
-    handlers = shutil.copy(tmp_path / "cluster.toml", tmp_path / "handlers.toml")
+    (tmp_path / "production").mkdir()
+    (tmp_path / "production/send").write_text(SEND)
+    (tmp_path / "production/grants.toml").touch()
+    (tmp_path / "production/cluster.toml").write_text(HANDLERS.format(root=old))
+    handlers = shutil.copy(tmp_path / "production/cluster.toml", tmp_path / "handlers.toml")
     steps = [each for each in blocks(PAGE) if path == "new" or each.heading != "Change the path"]
     with ExitStack() as stack:
         stack.callback(mounts.take_down)

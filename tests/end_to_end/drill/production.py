@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster_fixtures.local import STEADY
+from tests.cluster_fixtures.pages import blocks
 from tests.deploy.database import database
 from tests.deploy.files import run
 from tests.deploy.stand_ins import Systemd
@@ -23,7 +24,7 @@ from tests.support.waiting import until
 GRACE_S = 10
 NAMESPACES = {"python": "default", "node": "default", "render": "render"}
 """Of each service. Its grant allows only its own folder, so it needs a ticket for a thing of another."""
-GRANT = """cat >> grants.toml <<EOF
+GRANT = """cat >> production/grants.toml <<EOF
 
 [{name}]
 role = "client"
@@ -50,7 +51,7 @@ class Production(Systemd):
         return text
 
     def scrape(self, node):
-        trust = HTTPSHandler(context=ssl.create_default_context(cafile=self.desk / "tls/api-ca.pem"))
+        trust = HTTPSHandler(context=ssl.create_default_context(cafile=self.operator / "tls/api-ca.pem"))
         url = f"https://{self.address(node)}:7201/metrics"
         with build_opener(ProxyHandler({}), trust).open(url, timeout=30) as answer:
             return [
@@ -86,15 +87,17 @@ def production(folder):
         site = stack.enter_context(closing(Production(folder, stack.enter_context(Relay(address)))))
         run(program("mkfs.ext4"), "-b4096", "-N2000", "-m0", folder / "disk", "64M")
         mounts._mount("-o", "loop", str(folder / "disk"), str(site.uploads))
-        site.prepare(*site.founders)
-        site.follow("Make certificates, tokens and the configuration")
+        nodes = " ".join(f"--node {each}.example.com" for each in site.founders)
+        site.type(f"garbagetruck init production {nodes} --root /srv/uploads")
         for name, namespace in NAMESPACES.items():
             site.type(GRANT.format(name=name, namespace=namespace))
             (site.uploads / name).mkdir()
-        (site.desk / "secrets/db.password").write_text("w0rd\n")
-        shutil.copy(authority, site.desk / "secrets/db.pem")
-        site.follow("Back up", part=slice(1, 2))  # before the founding, which saves a restart
-        site.follow("Found the cluster, once")
+        (site.operator / "secrets/db.password").write_text("w0rd\n")
+        shutil.copy(authority, site.operator / "secrets/db.pem")
+        site.type(next(each for block in blocks(site.page) for each in block.commands if "--postgres" in each))
+        site.type(". production/operator.env")
+        for node in site.founders:
+            site.type(f"sh production/send {'--join' if site.processes else '--bootstrap'} {node}.example.com")
         for namespace in set(NAMESPACES.values()):
             site.type(f"garbagetruck namespace set {namespace} --grace-min {GRACE_S}s")
         site.follow("Back up", part=slice(2, None))

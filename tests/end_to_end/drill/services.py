@@ -64,7 +64,7 @@ class Service:
             "PATH": os.environ["PATH"],
             "NODE_PATH": node_project / "node_modules",
             "GARBAGETRUCK_ENDPOINTS": endpoints or site.endpoints,
-            "GARBAGETRUCK_TLS_AUTHORITY": site.desk / "tls/api-ca.pem",
+            "GARBAGETRUCK_TLS_AUTHORITY": site.operator / "tls/api-ca.pem",
             "GARBAGETRUCK_TOKEN_FILE": site.desk / f"{grant}.token",
             "GARBAGETRUCK_NAMESPACE": NAMESPACES[grant],
             "GARBAGETRUCK_DIR": site.uploads / grant,

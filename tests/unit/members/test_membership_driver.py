@@ -15,7 +15,9 @@ from tests.support.machine_driver import member
 from tests.support.waiting import eventually
 from tests.unit.replication.rig import PEERS, Rig, turns
 
-NOBODY_CAME = "n4 joins: no node has come under this name yet; start it with `garbagetruck serve --join`"
+NOBODY_CAME = (
+    "n4 joins: no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
+)
 
 
 class Heard:

@@ -1,0 +1,319 @@
+"""`garbagetruck init` writes what nodes accept, and never loses a key or an edit."""
+
+import contextlib
+import shlex
+import shutil
+import stat
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from garbagetruck.cli.app import app
+from garbagetruck.cli.setup import folder as folders
+from garbagetruck.cluster.access import grants
+from garbagetruck.cluster.config.loading import load_settings
+from tests.architecture.checkout import ROOT
+from tests.cluster_fixtures.pages import blocks
+
+FIRST = ("--node", "n1", "--root", "/srv/uploads")
+DSN = "postgresql://truck@db.example.com/truck"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    with contextlib.chdir(tmp_path):
+        yield Path("truck")
+
+
+def init(*arguments, path="truck", exits=0):
+    ran = CliRunner().invoke(app, ["init", *arguments, "--", path], catch_exceptions=False)
+    assert ran.exit_code == exits, ran.output
+    return ran
+
+
+def commands(*arguments, **options):
+    return [line for line in init(*arguments, **options).stdout.splitlines() if not line.startswith("#")]
+
+
+def contents(folder):
+    return {str(each.relative_to(folder)): each.read_bytes() for each in folder.rglob("*") if each.is_file()}
+
+
+def settings_of(machine):
+    return load_settings(machine / "node.toml", {}).settings
+
+
+def members_of(machine):
+    return [each.id for each in settings_of(machine).cluster.members]
+
+
+def append(file, text):
+    file.write_text(file.read_text() + text)
+
+
+def variables_of(file):
+    script = f"set -a; . {shlex.quote(str(file.absolute()))}; env -0"
+    lines = subprocess.check_output(["/bin/sh", "-c", script], env={}, text=True).split("\0")
+    return dict(each.removeprefix("GARBAGETRUCK_").split("=", 1) for each in lines if each.startswith("GARBAGETRUCK_"))
+
+
+def test_defaults_are_those_of_production(folder):
+    init(*FIRST)
+    loaded = load_settings(folder / "n1/node.toml", {})
+    settings, file = loaded.settings, loaded.settings.handlers["file"].options
+    assert loaded.warnings == ()
+    assert (settings.access.mode, settings.cluster.initial_grace_ms_min) == ("enforce", 900_000)
+    assert settings.api_listen.is_loopback
+    assert settings.raft.tls_certificate.exists()
+    assert settings.api_tls.certificate.exists()
+    assert (file["roots"], file["trash"], file["free_space_min"]) == (["/srv/uploads"], "7d", "5%")
+    assert [name for name, each in settings.handlers.items() if each.kind == "file"] == ["file"], "it invents no root"
+
+
+def test_only_the_creating_run_founds_and_only_one_machine(folder):
+    assert commands(*FIRST, "--node", "N2.", "--node", "n3,n1") == [
+        "sh truck/send --bootstrap n1",
+        "sh truck/send --join n2",
+        "sh truck/send --join n3",
+        "sh truck/send",
+        ". truck/operator.env",
+    ]
+    assert commands(*FIRST) == ["sh truck/send"]
+    assert commands("--node", "n4") == ["sh truck/send --join n4", "sh truck/send"]
+    assert [each.parent.name for each in folder.glob("*/founder")] == ["n1"]
+    assert (members_of(folder / "n1"), members_of(folder / "n2")) == (["n1"], ["n1", "n2", "n3", "n4"])
+
+
+def test_founder_joins_like_any_other_afterwards(folder):
+    init(*FIRST, "--node", "n2")
+    (folder / "n1/founder").unlink()
+    init()
+    assert members_of(folder / "n1") == ["n1", "n2"]
+
+    key = (folder / "n1/node.key").read_bytes()
+    shutil.rmtree(folder / "n1")
+    assert commands("--node", "n1") == ["sh truck/send --join n1", "sh truck/send"]
+    assert not list(folder.glob("*/founder"))
+    assert (folder / "n1/node.key").read_bytes() == key
+
+
+def test_deleted_machine_is_forgotten(folder):
+    init(*FIRST, "--node", "n2")
+    shutil.rmtree(folder / "n2")
+    init()
+    assert (folder / "machines").read_text() == "n1\n"
+    assert variables_of(folder / "app.env")["ENDPOINTS"] == "n1:7601"
+
+
+def test_repetition_changes_nothing(folder):
+    arguments = (*FIRST, "--scratch", "/srv/scratch", "--postgres", DSN)
+    init(*arguments)
+    before = contents(folder)
+    assert init(*arguments).stderr == ""
+    assert contents(folder) == before
+
+
+def test_two_clusters_differ_in_their_id(folder):
+    init(*FIRST)
+    init(*FIRST, path="other/truck")
+    assert settings_of(folder / "n1").cluster.id != settings_of(Path("other/truck/n1")).cluster.id
+
+
+def test_secrets_stay_with_the_operator(folder):
+    folder.mkdir(mode=0o755)
+    init(*FIRST)
+    everything = contents(folder)
+    given = b"".join(content for name, content in everything.items() if name.startswith("n1/"))
+    for name in ("tls/ca.key", "tls/api-ca.key", "admin.token"):
+        assert everything[name].strip() not in given
+    assert {stat.S_IMODE(each.stat().st_mode) for each in folder.rglob("*")} == {0o600, 0o700}
+
+
+@pytest.mark.parametrize(("source", "name"), [("tls/ca.key", "any"), ("app.token", "node.key")])
+def test_secrets_folder_passes_no_authority_and_replaces_nothing(folder, source, name):
+    init(*FIRST)
+    shutil.copy(folder / source, folder / "secrets" / name)
+    before = contents(folder)
+    assert f"secrets/{name}" in init(exits=1).stderr
+    assert contents(folder) == before
+
+
+def test_changed_sources_reach_every_machine(folder):
+    init(*FIRST, "--node", "n2")
+    append(
+        folder / "cluster.toml", '[node]\nfeature_level = 9\n[handlers.more]\nkind = "file"\nroots = ["/home/a b%"]\n'
+    )
+    append(folder / "grants.toml", "# changed\n")
+    assert CliRunner().invoke(app, ["tls", "renew", "--dir", "truck/tls"]).exit_code == 0
+    assert init().stderr == ""
+    for host in ("n1", "n2"):
+        assert settings_of(folder / host).node.feature_level == 9
+        assert (folder / host / "grants.toml").read_text().endswith("# changed\n")
+        assert (folder / host / "api.pem").read_bytes() == (folder / f"tls/api-{host}.pem").read_bytes()
+        unit = (folder / host / "garbagetruck.service").read_text()
+        assert '\nReadWritePaths="-/srv/uploads" "-/home/a b%%"\n' in unit
+        assert "\nProtectHome=read-only\n" in unit
+
+
+def test_no_edited_file_is_overwritten(folder):
+    init(*FIRST)
+    (folder / "n1/founder").unlink()
+    edited = [each for each in folder.rglob("*") if each.suffix in (".toml", ".env", ".service") or not each.suffix]
+    edited = [each for each in edited if each.is_file()]
+    for each in edited:
+        append(each, "# mine\n")
+    before = contents(folder)
+    for host in ("n2", "n3"):
+        warnings = init("--node", host).stderr
+        assert "n1/node.toml was edited" in warnings
+        assert "cluster.toml" not in warnings
+    after = contents(folder)
+    assert [name for name in before if before[name] != after[name]] == ["written.json"]
+
+    (folder / "n1/node.toml").unlink()
+    assert "node.toml" not in init().stderr
+    assert members_of(folder / "n1") == ["n1", "n2", "n3"]
+
+
+def test_interrupted_run_is_not_taken_for_an_edit(folder, monkeypatch):
+    def full_disk(path, *arguments, **options):
+        if path == folder / "n1/app.env":
+            raise OSError(28, "No space left on device")
+        replace_file(path, *arguments, **options)
+
+    init(*FIRST)
+    replace_file = folders.replace_file
+    with monkeypatch.context() as patch:
+        patch.setattr(folders, "replace_file", full_disk)
+        assert "No space" in init("--node", "n2", exits=1).stderr
+    assert init().stderr == ""
+    assert variables_of(folder / "n1/app.env")["ENDPOINTS"] == "n1:7601,n2:7601"
+
+
+def test_authority_keys_are_needed_only_for_new_machines(folder):
+    init(*FIRST)
+    for each in ("ca.key", "api-ca.key"):
+        (folder / "tls" / each).unlink()
+    init()
+    before = contents(folder)
+    assert "tls/ca.key" in init("--node", "n2", exits=1).stderr
+    assert contents(folder) == before
+
+
+@pytest.mark.parametrize("lost", ["tls", "written.json", "cluster.toml", "grants.toml"])
+def test_lost_source_is_not_made_anew(folder, lost):
+    init(*FIRST)
+    (folder / lost).rename("away")
+    before = contents(folder)
+    assert lost in init(*FIRST, "--node", "n2", exits=1).stderr
+    assert contents(folder) == before
+
+
+def test_no_key_is_overwritten(folder):
+    init(*FIRST)
+    shutil.copy(folder / "tls/api-n1.key", folder / "tls/n1.key")
+    before = contents(folder)
+    assert "n1/node.key" in init(exits=1).stderr
+    assert contents(folder) == before
+
+
+def test_scratch_of_the_first_run_is_the_default_root(folder):
+    assert commands(*FIRST, "--scratch", "/srv/scratch/")[-1] == "garbagetruck namespace set scratch --grace-min 10s"
+    handlers = settings_of(folder / "n1").handlers
+    assert not handlers["file"].options["default_root"]
+    assert dict(handlers["tmp"].options) == {"roots": ["/srv/scratch"], "directories": True, "default_root": True}
+    assert variables_of(folder / "n1/scratch.env")["NAMESPACE"] == "scratch"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_later_options_are_appended_to_edited_files(folder, encoding):
+    init(*FIRST)
+    for name in ("cluster.toml", "grants.toml"):
+        (folder / name).write_text((folder / name).read_text() + "# mine", encoding=encoding, newline="\r\n")
+    (folder / "secrets/db.password").write_text("w0rd\n")
+    init("--scratch", "/srv/scratch", "--postgres", DSN)
+    settings = settings_of(folder / "n1")
+    assert (settings.storage.dsn.value, settings.storage.password_file.read_text()) == (DSN, "w0rd\n")
+    assert settings.handlers["file"].options["default_root"], "running programs keep their place"
+    assert all("# mine" in (folder / name).read_text() for name in ("cluster.toml", "grants.toml"))
+    assert "scratch" in grants.parse_grants((folder / "n1/grants.toml").read_bytes()).by_name
+
+
+def test_variables_prove_their_grants(folder):
+    folder = Path("-it's mine")
+    assert commands(*FIRST, path=str(folder))[-1] == """. './-it'"'"'s mine/operator.env'"""
+    tables = tomllib.loads((folder / "grants.toml").read_text())
+    for file, grant in (
+        ("operator.env", "admin"),
+        ("app.env", "app"),
+        ("n1/app.env", "app"),
+        ("n1/worker.env", "worker"),
+    ):
+        assert [grants.token_proof(variables_of(folder / file)["TOKEN"])] == tables[grant]["proofs"]
+    assert Path(variables_of(folder / "app.env")["TLS_AUTHORITY"]).samefile(folder / "tls/api-ca.pem")
+
+
+def test_roots_may_share_their_last_name(folder):
+    init("--node", "n1", "--root", "/a/data", "--root", "/b/data", "--root", "/a//data/")
+    assert settings_of(folder / "n1").handlers["file"].options["roots"] == {"a-data": "/a/data", "b-data": "/b/data"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "told"),
+    [
+        (("--root", "/a"), "--node"),
+        (("--node", "n1"), "--root"),
+        *(((*FIRST, "--node", each), "--node") for each in ("", "a:7601", "me@a", "../a", "-a", "::1", "0.0.0.0")),
+        *(((*FIRST, "--node", each), "--node") for each in ("1.2.3", "a" * 65, "tls", "ca", "api-n1", "localhost")),
+        *(((*FIRST, "--root", each), "--root") for each in ("uploads", "~/a", "/", "/a/../b", "/a*", "/a\nb", "")),
+        ((*FIRST, "--root", "/srv/uploads/a"), "/srv/uploads/a"),
+        ((*FIRST, "--root", "/var"), "/var/lib/garbagetruck"),
+        ((*FIRST, "--scratch", "/srv/uploads"), "--scratch"),
+        ((*FIRST, "--scratch", "/srv"), "/srv/uploads"),
+        ((*FIRST, "--postgres", "mysql://me:secret@db"), "dsn"),
+        ((*FIRST, "--postgres", ""), "dsn"),
+        ((*FIRST, "--node", ",".join(f"m{each}" for each in range(15))), "members"),
+    ],
+)
+def test_bad_input_writes_nothing(folder, arguments, told):
+    ran = CliRunner().invoke(app, ["init", "truck", *arguments], catch_exceptions=False)
+    assert ran.exit_code in (1, 2)
+    assert told in ran.stderr
+    assert "secret" not in ran.output
+    assert not folder.exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "arguments", "told"),
+    [
+        ("cluster.toml", "[cluster]\n", (), "cluster.toml"),
+        ("cluster.toml", "[raft]\nheartbeat = 'fast'\n", (), "raft.heartbeat"),
+        ("cluster.toml", "[handlers.x]\nkind = 'file'\n", (), "roots"),
+        ("cluster.toml", "[handlers.x]\nkind = 7\n", (), "handlers.x.kind"),
+        ("cluster.toml", f"[storage]\nkind = 'postgres'\ndsn = '{DSN}2'\n", ("--postgres", DSN), "--postgres"),
+        ("cluster.toml", "", ("--root", "/srv/other"), "cluster.toml"),
+        ("grants.toml", "[x]\nrole = 'king'\n", (), "grants.toml"),
+        ("written.json", "}", (), "written.json"),
+    ],
+)
+def test_bad_source_changes_nothing(folder, name, text, arguments, told):
+    init(*FIRST)
+    append(folder / name, text)
+    before = contents(folder)
+    ran = CliRunner().invoke(app, ["init", "truck", "--node", "n2", *arguments], catch_exceptions=False)
+    assert ran.exit_code in (1, 2)
+    assert told in ran.stderr
+    assert contents(folder) == before
+
+
+def test_page_reaches_a_temp_dir_in_five_commands_and_600_words():
+    page = "docs/operations/production.md"
+    first = [each for block in blocks(page) if block.heading == "Found the cluster, once" for each in block.commands]
+    further = [each for block in blocks(page) if block.heading == "Grow to three" for each in block.commands]
+    assert "temp_dir(" in first[-1]
+    assert len(first) <= 5
+    assert len(further) <= 2 * 3
+    assert len((ROOT / page).read_text().partition("print(work.path)")[0].split()) < 600
