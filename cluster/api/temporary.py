@@ -162,6 +162,8 @@ def _doubt(call: Call, thing: _Thing) -> str:
             raise _owner_unknown(place, "the cluster was restored; try again when its wait for heartbeats is over")
         if thing.cleanup is not None:
             return "the cluster was restored, and may have lost the lease of its maker"
+    if thing.cleanup is None and places.is_in_bucket(place) and DRAWN_NAME.search(place.path):
+        return "it is named as a temporary thing, and lies in no root of this cluster, so another one may clean it"
     return _hidden_root(call, place)
 
 
@@ -239,8 +241,12 @@ async def _find(call: Call, request: Naming) -> _Thing:
 
 async def _unknown_ticket(call: Call, place: temporary_pb2.Place) -> CallError:
     """A receiver drops the message of a ticket that is called gone. So one that may be lost gets another error."""
-    location = places.location_of(place)
-    if not call.node.machine.was_restored_recently or not await _may_lack_ticket(call, _match(call, place)):
+    location, thing = places.location_of(place), _match(call, place)
+    was_restored = call.node.machine.was_restored_recently
+    if thing.cleanup is None and not was_restored:  # two clusters with one id accept each other's checksums
+        problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
+        return errors.invalid("ticket", f"{problem}; connect as its sender does")
+    if not was_restored or not await _may_lack_ticket(call, thing):
         return errors.of_reason("GONE", "the cluster does not know this ticket: it has ended, or its thing is gone")
     message = (
         f"the cluster was restored, and may have lost the ticket for {location}; keep the message, and have its sender"

@@ -111,6 +111,23 @@ async def test_i17_object_that_went_meanwhile_is_not_kept(api):
         assert not is_kept(api, untracked)
 
 
+@pytest.mark.parametrize("folder", ["s3://other/ours", "s3://media/other"])
+async def test_i17_object_of_another_cluster_is_not_called_permanent(api, caplog, folder):
+    assert await outcome(api.admin.use(f"{folder}/named")) == "entered"
+    assert "protects nothing" not in caplog.text
+    assert await outcome(api.admin.use(f"{folder}/{DRAWN}")) == "entered"
+    assert "protects nothing" in caplog.text
+
+
+@pytest.mark.parametrize("root", [{"root": "s3://media"}, {"root": "/srv/other", "root_id": "0" * 32}])
+async def test_i17_ticket_of_a_cluster_with_the_same_id_is_not_gone(api, root):
+    other = SimpleNamespace(node=SimpleNamespace(machine=api.gateway.machine), namespace="default")
+    ticket = tickets.write(other, bytes(16), Place(**root, path=f"other/{DRAWN}", handler="media"))
+    answer = await outcome(api.admin.use(ticket))
+    assert answer.startswith("INVALID_ARGUMENT")
+    assert "another cluster" in answer
+
+
 async def test_copy_in_an_archive_stays_usable(api):
     async with api.admin.temp_file("s3://media/ours/") as file:
         for url in (f"s3://archive/{file.key}", f"s3://media/archive/{file.key}"):
