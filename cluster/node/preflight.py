@@ -46,7 +46,10 @@ def check_configuration(
     problems = list(_check_surroundings(settings))
     for warning in () if problems else (*history_warnings(settings.storage), *_grant_warnings(settings)):
         warn(f"Warning: {warning}")
-    return [*problems, *check_handlers(settings.handlers, data_dir=settings.node.data_dir)]
+    return [
+        *problems,
+        *check_handlers(settings.handlers, data_dir=settings.node.data_dir, cluster_id=settings.cluster.id),
+    ]
 
 
 def _check_surroundings(settings: NodeSettings) -> Iterator[Problem]:

@@ -3,19 +3,24 @@
 A node leaves a marker in its roots, and a worker its host id. If two of them reach one file, it has two targets, and is
 deleted under one while it is leased under the other. So whoever comes second is refused.
 
+Two clusters must not share a root either, since neither knows the other's leases. But a new cluster may take over the
+roots of one that is gone. So running nodes keep touching a root's id, and only a recent touch refuses another cluster.
+
 The search is bounded, and sees only this process's mounts: it catches mistakes, and proves nothing. All of it blocks.
 """
 
 import contextlib
 import hashlib
 import os
+import time
 from collections import deque
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.privileged import pinned
+from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import TRASH
 
@@ -23,6 +28,8 @@ MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
 """Begins like the name of the lock, so that a script which spares the lock spares the marker, too."""
 ENTRIES_MAX = 10_000
 """How many entries are read below a root in all, and in each folder above it."""
+TOUCHED_S_MAX = 10.0
+"""How long a touch of a root's id counts. Nodes touch it whenever they compare their stores, every two seconds."""
 
 
 def digest_of(real: str) -> str:
@@ -58,6 +65,19 @@ def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
             with contextlib.suppress(OSError):
                 if entry.name != TRASH and path not in mount_points and entry.is_dir(follow_symlinks=False):
                     folders.append(path)
+
+
+def other_cluster(real: str, own_lock: str, mount_points: Collection[str]) -> str | None:
+    """Why a root is refused, if the nodes of a cluster with another lock run at, above or below it."""
+    for folder in chain(_upwards(real), (each.parent for each in marks_below(real, mount_points))):
+        with contextlib.suppress(OSError):
+            is_in_use = abs(time.time() - (folder / ID_FILE).lstat().st_mtime) < TOUCHED_S_MAX
+            if is_in_use and not os.path.lexists(folder / own_lock):
+                return (
+                    f"another cluster cleans {folder} now, and each could delete in {real} what the other protects; "
+                    "use separate folders, or first take that root out of the other cluster"
+                )
+    return None
 
 
 def conflict(real: str, mark: Path) -> str:

@@ -5,7 +5,7 @@ A folder is refused as a root if:
 - its disk is not mounted, or it has lost its marker: every file would seem already gone;
 - its file system caches missing names: a new file could seem already gone;
 - it accepts two spellings of one name: a file would have two targets, and could be deleted while in use;
-- a worker cleans it, or a folder above or below it: likewise;
+- a worker or another cluster cleans it, or a folder above or below it: likewise;
 - a trial cleanup fails there (rehearsal.py).
 
 Must not know: targets, claims.
@@ -25,7 +25,15 @@ from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.mounts import MOUNTS, rows
 from garbagetruck.base.roots import ID_FILE
-from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, conflict, digest_of, hosts_above, marks_below
+from garbagetruck.cluster.handlers.file.fence import lock_name
+from garbagetruck.cluster.handlers.file.markers import (
+    MARKER_PREFIX,
+    conflict,
+    digest_of,
+    hosts_above,
+    marks_below,
+    other_cluster,
+)
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.rehearsal import PROBE_PREFIX, owner_of_new_files, probe_name, rehearse
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem as spelling_problem  # noqa: PLC0414 - released
@@ -85,6 +93,9 @@ class Markers:
         """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
         if mark := next(hosts_above(real), None):
             return conflict(real, mark)
+        is_newcomer = self.cluster_id and not self._has_lock(folder)
+        if is_newcomer and (problem := other_cluster(real, lock_name(self.cluster_id), mount_points())):
+            return problem
         if self.is_marked(real, folder):
             return None
         digest = digest_of(real)
@@ -120,7 +131,13 @@ class Markers:
             if self._folder is not None and known != stored:
                 self._folder.mkdir(exist_ok=True)
                 replace_file(self._folder / digest, known)
+        with contextlib.suppress(OSError):
+            if self._has_lock(folder):  # without it, this cluster's other nodes would take the touch for a stranger's
+                os.utime(ID_FILE, dir_fd=folder, follow_symlinks=False)
         return found
+
+    def _has_lock(self, folder: int) -> bool:
+        return look(folder, lock_name(self.cluster_id).encode()) is not None
 
     def _stored(self, digest: str) -> str | None:
         """The id in the data folder; "" if that records only the marker, and None if it does not know the root."""
@@ -154,6 +171,8 @@ def _offer_id(folder: int, drawn: str) -> None:
     unfinished = probe_name()
     with contextlib.suppress(OSError):
         _create(unfinished, folder, f"{drawn}\n")
+        with contextlib.suppress(OSError):  # a new id does not count as touched
+            os.utime(unfinished, (0, 0), dir_fd=folder, follow_symlinks=False)
         rename_no_replace(folder, unfinished.encode(), ID_FILE.encode(), by_link=True)
         with closing(os.open(".", os.O_RDONLY, dir_fd=folder)) as listed:
             os.fsync(listed)
