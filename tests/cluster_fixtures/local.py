@@ -58,7 +58,7 @@ if storage := json.loads(sys.argv[4]):
     supervisor.database = lambda *_: nullcontext(storage)
 handlers = Path(sys.argv[5]) if sys.argv[5] else None
 options = UpOptions(data_dir=Path(sys.argv[1]), base_port=int(sys.argv[2]), nodes=int(sys.argv[3]), handlers=handlers)
-sys.exit(up(options, new_cluster_id="tests"))
+sys.exit(up(options, new_cluster_id=sys.argv[6]))
 """
 """It also runs on the code of releases, and so uses their import paths."""
 
@@ -146,6 +146,7 @@ class LocalCluster:
         environ: Mapping[str, str] = MappingProxyType({}),
         storage: Path | Mapping[str, str] | None = None,
         handlers: Path | None = None,
+        cluster_id: str = "tests",
     ) -> None:
         """`spare`: how many nodes may be added later. `environ` is added to that of the nodes.
         `storage`: a folder for their copies, or their table `[storage]`. `handlers`: a file with further handlers.
@@ -153,6 +154,7 @@ class LocalCluster:
         self._environ = environ
         self._storage = {"kind": "directory", "folder": str(storage)} if isinstance(storage, Path) else storage
         self._handlers = handlers
+        self._cluster_id = cluster_id
         self.folder = folder
         self.size = nodes
         self.base_port = free_base_port(nodes + spare)
@@ -185,7 +187,7 @@ class LocalCluster:
         """Run `up` until it says `ready`; again on the same folder after a `stop`."""
         arguments = (self.folder, self.base_port, self.size, json.dumps(self._storage), self._handlers or "")
         self._supervisor = subprocess.Popen(
-            [sys.executable, "-c", UP, *map(str, arguments)],
+            [sys.executable, "-c", UP, *map(str, arguments), self._cluster_id],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
