@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Annotated
 
 import typer
 
 from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, duration
-from garbagetruck.cli.calling import call, client_of
+from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised, completed
@@ -106,7 +106,7 @@ def remove(
         others = [each.api for each in await truck.members() if each.id != member_id] if wait else []
         removed = await truck.remove_member(member_id)
         if wait:
-            async with _client_of_the_rest(invocation, others) as rest:
+            async with _client_of_the_rest(invocation, others) or nullcontext(truck) as rest:
                 await _wait(
                     invocation,
                     rest,
@@ -124,15 +124,15 @@ def remove(
     print_done(invocation.output, now, "id", done)
 
 
-def _client_of_the_rest(invocation: Invocation, others: Iterable[str]) -> Truck:
+def _client_of_the_rest(invocation: Invocation, others: Iterable[str]) -> Truck | None:
     """Connect to `others` too, because the given endpoint may be the node that is removed.
 
-    Credentials go only to the given endpoints.
+    With credentials there is none: they go only to the members that the first client has learned and verified.
     """
     if not (invocation.proves_identity or invocation.tls_authority):
         with suppress(ValueError):  # too many addresses, or invalid ones
             return connect(",".join([invocation.endpoints, *others]), timeout=invocation.timeout_s, token="", tls=False)
-    return client_of(invocation)
+    return None
 
 
 def _votes(member: Member | None) -> bool:

@@ -17,6 +17,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from contextlib import aclosing, contextmanager
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from traceback import clear_frames
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
@@ -26,12 +27,14 @@ from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.connection.failures import (
-    code_of,
     error_of_call,
     error_of_status,
+    is_repeatable,
     may_have_effect,
     not_connected,
+    not_sent,
 )
+from garbagetruck.client.connection.members import Members
 from garbagetruck.client.connection.portal import Leave, Portal
 from garbagetruck.client.connection.process import is_forked, may_wait, refuse_if_forked
 from garbagetruck.client.errors import (
@@ -53,7 +56,7 @@ ResponseT = TypeVar("ResponseT")
 class Attempts(Generic[ResponseT]):
     """Tracks which attempts of one call may have been applied. Leaving the block cancels those in flight.
 
-    With a single endpoint, earlier attempts stay in flight beside the latest: the node may be busy rather than the
+    With one given endpoint, earlier attempts stay in flight beside the latest: the node may be busy rather than the
     connection dead. Times come from `World.boottime_ns`.
     """
 
@@ -85,13 +88,13 @@ class Attempts(Generic[ResponseT]):
             raise
 
     async def first(
-        self, asking: Coroutine[Any, Any, ResponseT], sent_ns: int, within_s: float, is_connected: Callable[[], bool]
+        self, asking: Coroutine[Any, Any, ResponseT], sent_ns: int, within_s: float, may_leave: Callable[[], bool]
     ) -> tuple[ResponseT, int]:
         """Start another attempt. Return the first answer to any attempt, and when that attempt was sent.
 
-        Raises the new attempt's error, or DEADLINE_EXCEEDED after `within_s` seconds of silence on an established
-        connection. It keeps waiting while gRPC connects: another attempt would wait for the same connection, and would
-        hide that no node was reached.
+        Raises the new attempt's error, or DEADLINE_EXCEEDED after `within_s` seconds of silence. It keeps waiting
+        while `may_leave` is false, as when gRPC still connects to the only node: another attempt would wait for the
+        same connection, and would hide that no node was reached.
         """
         latest = asyncio.create_task(asking)
         self._in_flight[latest] = sent_ns
@@ -99,7 +102,7 @@ class Attempts(Generic[ResponseT]):
         until = loop.time() + within_s
         while True:
             ended = await self._ended(until - loop.time())
-            if not ended and not is_connected():
+            if not ended and not may_leave():
                 until = loop.time() + within_s
                 continue
             if not ended:
@@ -258,6 +261,8 @@ BY_GRANTS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
 BEFORE_THE_LOG = BY_GRANTS | {"MEMORY_LOW", "STORAGE_LOW", "FEATURE_NOT_ENABLED", "UNKNOWN_HANDLER"}
 """These refusals come before the request id is looked up, so they say nothing about an earlier attempt."""
 
+NO_MEMBER = "no longer answers as a member of this cluster"
+
 T = TypeVar("T")
 RequestT = TypeVar("RequestT")
 
@@ -290,6 +295,7 @@ class Connection:
         refuse_if_forked()
         self._addresses = addresses
         self._endpoints = Endpoints(addresses, world, credentials)
+        self._members = Members(self._endpoints, addresses, credentials)
         self._credentials = credentials
         self._portal = Portal(self._endpoints) if world.own_thread else None
         self.world = world
@@ -308,12 +314,16 @@ class Connection:
 
     def sibling(self) -> "Connection":
         """Make another connection to the same cluster, with its own channels and its own choice of node."""
-        return Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
+        made = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
+        made._members.known = self._members.known
+        return made
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
             self.is_closing = False
             self._endpoints.open()
+            if self._members.known.addresses:  # the given nodes may be gone by now
+                self._members.start()
 
         if self._portal is not None:
             self._portal.__enter__()
@@ -340,7 +350,10 @@ class Connection:
         try:
             await asyncio.gather(*(close() for close in self.closers.copy()))
         finally:
-            await self._endpoints.close()
+            try:
+                await self._members.close()
+            finally:
+                await self._endpoints.close()
 
     @contextmanager
     def staying_open(self) -> Iterator[None]:
@@ -409,7 +422,7 @@ class Connection:
             async for message in call:
                 on_message(message)
         except grpc.aio.AioRpcError as failure:
-            if (reason := error_of_call(failure).reason) in OUT_OF_SERVICE and _is_repeatable(failure):
+            if (reason := error_of_call(failure).reason) in OUT_OF_SERVICE and is_repeatable(failure):
                 self._endpoints.failed(current)
             return reason
         else:
@@ -472,11 +485,11 @@ class Connection:
             failure: grpc.aio.AioRpcError | None = None
             error: GarbageTruckError | None
             try:
-                if len(self._endpoints) > 1:
+                if len(self._endpoints) - len(self._endpoints.learned) > 1:
                     answer = await attempts.one(self._attempt(endpoint, select, request, within_s), sent_ns)
                 else:
                     asking = self._attempt(endpoint, select, request, remaining_s)
-                    answer = await attempts.first(asking, sent_ns, within_s, endpoint.is_connected)
+                    answer = await attempts.first(asking, sent_ns, within_s, partial(self._may_leave, endpoint))
                 error = self._error_if_superseded(endpoint, incarnation_of_answer(answer[0]))
                 if error is None:
                     return _reply(*answer, attempts)
@@ -488,7 +501,7 @@ class Connection:
             unknown = mutates and attempts.uncertain_since_ns is not None
             stale = isinstance(error, RequestTooOld) and not unknown
             stale |= error.reason in BY_GRANTS and self._endpoints.retire(endpoint)
-            if failure is not None and not (stale or _is_repeatable(failure)):
+            if failure is not None and not (stale or is_repeatable(failure)):
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
                 raise final_error(self._explained(error), unknown=unknown) from failure
@@ -503,6 +516,9 @@ class Connection:
             return _reply(*late, attempts)
         last = last or DeadlineExceeded(f"no answer within {timeout_s:g} s")
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
+
+    def _may_leave(self, endpoint: Endpoint) -> bool:
+        return endpoint.is_connected() or len(self._endpoints) > 1
 
     async def poll(self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float) -> ResponseT:
         """Make one attempt at a call that the node may hold for nearly `within_s` seconds.
@@ -587,7 +603,7 @@ class Connection:
                 return
         except grpc.aio.AioRpcError as failure:
             error = error_of_call(failure)
-            if _is_repeatable(failure):
+            if is_repeatable(failure):
                 self._move_on(endpoint, error, CallBackoff(self.world.random), 1)
             raise self._explained(error) from failure
         except TimeoutError as silence:
@@ -633,8 +649,12 @@ class Connection:
         try:
             await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
-            if _is_repeatable(failure):
+            if is_repeatable(failure):
                 raise not_connected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
+        if endpoint.address in self._endpoints.learned:  # the new connection may lead to another cluster
+            await self._members.ask(endpoint, deadline - loop.time())
+            if endpoint.address not in self._endpoints.learned:
+                raise not_sent(f"{endpoint.address} {NO_MEMBER}")
         return deadline - loop.time()
 
     def _explained(self, error: GarbageTruckError) -> GarbageTruckError:
@@ -647,9 +667,15 @@ class Connection:
         self.feature_level = response.header.feature_level
         self.answers += 1
         self._endpoints.answered(endpoint, response.header)
+        if not self._members.is_started and response.header.cluster_id and not self.is_closing:
+            self._members.start()
 
     def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
-        """Return an error if a later incarnation has answered before."""
+        """Return an error if a later incarnation has answered before, or if a learned address has changed hands."""
+        is_learned = endpoint.address in self._endpoints.learned
+        if is_learned and incarnation.cluster_id not in ("", self._members.known.cluster_id):
+            self._endpoints.forget(endpoint.address)
+            return Unavailable(f"{endpoint.address} {NO_MEMBER}")
         if not self.incarnation.precludes(incarnation):
             return None
         return Unavailable(
@@ -708,8 +734,3 @@ def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
     """Choose the error of each item of a batch that has one, by position."""
     errors = answer.message.errors
     return {each.index: final_error(error_of_status(each.status), unknown=answer.uncertain) for each in errors}
-
-
-def _is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:
-    """Whether the same message may be sent again."""
-    return code_of(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}

@@ -121,13 +121,13 @@ def addresses_of(endpoints: str | Sequence[str]) -> tuple[str, ...]:
         message = f"{len(addresses)} endpoints given; at most {ENDPOINTS_MAX} are allowed"
         raise ValueError(message)
     for address in addresses:
-        if not _is_endpoint(address):
+        if not is_endpoint(address):
             message = f"bad endpoint {address!r}; expected host:port with a port from 1 to {PORT_MAX}"
             raise ValueError(message)
     return addresses
 
 
-def _is_endpoint(address: str) -> bool:
+def is_endpoint(address: str) -> bool:
     try:
         host, _ = split_address(address)
     except AddressError:
@@ -152,6 +152,8 @@ class Endpoints:
         self._unavailable_ns: dict[str, int] = {}
         """Since when each channel has been unavailable, by address."""
         self._current = 0
+        self.learned: set[str] = set()
+        """The addresses that `members` has added. Calls and watches go there only after a given one has failed."""
 
     def open(self) -> None:
         """Make the channels; connecting happens with the first call."""
@@ -173,7 +175,7 @@ class Endpoints:
     async def close(self) -> None:
         """Close every channel; calls that are under way are cancelled."""
         endpoints = [*self._endpoints, *self._successors.values()]
-        self._endpoints, self._successors = [], {}
+        self._endpoints, self._successors, self.learned = [], {}, set()
         for endpoint in (each for first in endpoints for each in (first, *first.spares)):
             await endpoint.channel.close()
 
@@ -188,13 +190,36 @@ class Endpoints:
             raise RuntimeError(message)
         return self._at(self._current)
 
+    @property
+    def connected(self) -> list[Endpoint]:
+        return [each for each in self._endpoints if each.is_connected()]
+
+    def find(self, address: str) -> Endpoint | None:
+        return next((each for each in self._endpoints if each.address == address), None)
+
+    def learn(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
+        """Add a member that has just answered, unless it is known."""
+        if not self.find(endpoint.address) and 0 < len(self._endpoints) < ENDPOINTS_MAX:
+            self._endpoints.append(endpoint)
+            self.learned.add(endpoint.address)
+            self.answered(endpoint, header)
+
+    def forget(self, address: str) -> None:
+        """Drop the address if it was learned. Calls in flight keep its channel until they end."""
+        if address in self.learned:
+            position = [each.address for each in self._endpoints].index(address)
+            self.learned.remove(address)
+            self._successors.pop(address, None)
+            del self._endpoints[position]
+            self._current = (self._current - (position < self._current)) % len(self._endpoints)
+
     def with_room_for_stream(self) -> Endpoint:
         """The current endpoint, or a spare one of it."""
         current = self.current
         for each in (current, *current.spares):
             if len(each.streams) < STREAMS_PER_CHANNEL_MAX:
                 return each
-        current.spares.append(self._make(current.address))
+        current.spares.append(self.make(current.address))
         return current.spares[-1]
 
     def follower(self) -> Endpoint | None:
@@ -203,6 +228,7 @@ class Endpoints:
             position
             for position, each in enumerate(self._endpoints)
             if not self.leads(each) and not self._failed_within(each.address, AVOID_FOLLOWER_NS)
+            if each.address not in self.learned or position == self._current
         ]
         if not others:
             return None
@@ -214,7 +240,7 @@ class Endpoints:
         if now_ns - self._reloaded_ns >= RELOAD_NS:
             self._reloaded_ns = now_ns
             if self._credentials.reload():
-                self._successors = {each.address: self._make(each.address) for each in self._endpoints}
+                self._successors = {each.address: self.make(each.address) for each in self._endpoints}
         old = self._endpoints[position]
         new = self._successors.get(old.address)
         if new is not None:
@@ -248,8 +274,9 @@ class Endpoints:
         )
         if not found and self._leader_id:
             found = [each for each in self._endpoints if each.address not in self._node_ids]
+        has_left_given = self._endpoints[self._current].address in self.learned
         for each in found:
-            if not self._failed_within(each.address, AVOID_NS):
+            if (has_left_given or each.address not in self.learned) and not self._failed_within(each.address, AVOID_NS):
                 self._current = self._endpoints.index(each)
                 return
 
@@ -268,7 +295,7 @@ class Endpoints:
             return
         position = self._endpoints.index(endpoint)
         if silent and endpoint.is_connected():
-            self._endpoints[position] = self._make(endpoint.address)
+            self._endpoints[position] = self.make(endpoint.address)
         if position == self._current:
             self._current = (position + 1) % len(self._endpoints)
 
@@ -283,10 +310,10 @@ class Endpoints:
         now_ns = self._world.boottime_ns()
         if now_ns - self._unavailable_ns.setdefault(endpoint.address, now_ns) >= RECONNECT_NS * len(self._endpoints):
             self._unavailable_ns[endpoint.address] = now_ns
-            self._endpoints[self._endpoints.index(endpoint)] = self._make(endpoint.address)
+            self._endpoints[self._endpoints.index(endpoint)] = self.make(endpoint.address)
 
     def prefer(self, address: str) -> None:
-        """Ask this node next, unless it failed lately. Credentials go only to the endpoints that were given."""
+        """Ask this node next, unless it failed lately. Credentials never follow such a hint to a new address."""
         if self._failed_within(address, AVOID_NS):
             return
         for position, endpoint in enumerate(self._endpoints):
@@ -303,9 +330,9 @@ class Endpoints:
         self._current = len(self._endpoints) - 1
 
     def _add(self, address: str) -> None:
-        self._endpoints.append(self._make(address))
+        self._endpoints.append(self.make(address))
 
-    def _make(self, address: str) -> Endpoint:
+    def make(self, address: str) -> Endpoint:
         proxied = bool(os.environ.get("grpc_proxy")) and not _is_loopback(address)  # noqa: SIM112  # gRPC's name
         options = tuple({**dict(CHANNEL_OPTIONS), "grpc.enable_http_proxy": int(proxied)}.items())
         if self._credentials.uses_tls:

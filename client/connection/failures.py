@@ -36,8 +36,12 @@ def not_connected(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bo
         advice = "check that this is a TLS port, its authority and host name, and the client's certificate"
     else:
         advice = "is the cluster up, and is this its API port without TLS?"
+    return not_sent(f"cannot connect to {address} ({cause}); {advice}")
+
+
+def not_sent(message: str) -> "grpc.aio.AioRpcError":
+    """The error for a request that certainly reached no node."""
     nothing = grpc.aio.Metadata()
-    message = f"cannot connect to {address} ({cause}); {advice}"
     return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message, NEVER_CONNECTED)
 
 
@@ -50,6 +54,11 @@ def code_of(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
     if is_from_node or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return error.code()
     return grpc.StatusCode.UNAVAILABLE if BROKEN_STREAM.search(error.details() or "") else error.code()
+
+
+def is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:
+    """Whether the same message may be sent again."""
+    return code_of(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
 
 
 def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
@@ -96,7 +105,7 @@ def may_have_effect(failure: BaseException) -> bool:
 
 def never_sent(error: "grpc.aio.AioRpcError") -> bool:
     """Whether the call certainly did not reach any server."""
-    if error.debug_error_string() == NEVER_CONNECTED:  # see `not_connected`
+    if error.debug_error_string() == NEVER_CONNECTED:  # see `not_sent`
         return True
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(NEVER_CONNECTED)
 

@@ -2,7 +2,7 @@
 //
 // - A retry sends the same bytes, with the same request id.
 // - A mutation that may have been applied is never reported as not applied.
-// - Only the given endpoints are called, so a token goes nowhere else.
+// - Only the given endpoints are called, and after their failure the members that members.js has learned.
 // - Once an incarnation of the cluster has answered, nodes of earlier ones count as unavailable.
 // - An endpoint that is unavailable again and again gets a new connection. Its address may lead to another node by now.
 "use strict";
@@ -16,6 +16,7 @@ const { api, decode, encode, methodOf } = require("./api");
 const { Credentials } = require("./credentials");
 const { now } = require("./deadline");
 const { GarbageTruckError, isDenied } = require("./error");
+const { Members } = require("./members");
 
 const ATTEMPT_MS_MIN = 200;
 const ATTEMPT_MS_MAX = 2000;
@@ -52,6 +53,7 @@ const KINDS = {
   DATA_LOSS: "server-fault",
 };
 
+const noMember = ({ address }) => new GarbageTruckError("unavailable", `${address} no longer answers for this cluster`);
 const same = (each) => each;
 const pathOf = (method) => `/garbagetruck.v1.${method.parent.name}/${method.name}`;
 
@@ -79,11 +81,9 @@ function errorOfCall(failure) {
   }
 }
 
-/** Each of the two is a response's header, or a refusal's metadata. */
-function isSameCluster(one, other) {
-  const cluster = (each) => each?.clusterId ?? each?.cluster_id;
-  return cluster(one) === cluster(other);
-}
+/** These take a response's header, or a refusal's metadata. */
+const clusterOf = (origin) => origin?.clusterId ?? origin?.cluster_id;
+const isSameCluster = (one, other) => clusterOf(one) === clusterOf(other);
 
 /** What the thread's one connection has heard: the latest incarnation, and how many answers. */
 const heard = { incarnation: 0, answers: 0, onIncarnation: undefined };
@@ -120,8 +120,8 @@ class Endpoint {
   #failures = 0;
   #resetAt = -Infinity;
 
-  constructor(address) {
-    this.address = address;
+  constructor(address, isLearned = false) {
+    [this.address, this.isLearned] = [address, isLearned];
   }
 
   /** `context` holds the TLS files, if any. The old channel serves until the new one has connected. */
@@ -146,6 +146,10 @@ class Endpoint {
   /** The channel of calls. */
   get client() {
     return this.#client ?? this.#successor;
+  }
+
+  get isConnected() {
+    return this.#client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
   }
 
   get isAvoided() {
@@ -244,6 +248,7 @@ class Connection {
   #credentials;
   #endpoints;
   #current;
+  #members;
   featureLevel = 0;
 
   constructor(options, warn) {
@@ -252,6 +257,19 @@ class Connection {
     this.#endpoints = options.endpoints.map((address) => new Endpoint(address));
     this.#current = this.#endpoints[randomInt(this.#endpoints.length)];
     for (const endpoint of this.#endpoints) endpoint.use(this.#credentials.context);
+    this.#members = new Members(this.#endpoints, Boolean(options.tls) || !(options.token || options.tokenFile), {
+      current: () => this.#current,
+      list: (endpoint, until) => this.#listMembers(endpoint, until),
+      make: (address) => {
+        const endpoint = new Endpoint(address, true);
+        endpoint.use(this.#credentials.context);
+        return endpoint;
+      },
+      use: (endpoints) => {
+        if (!endpoints.includes(this.#current)) this.#failed(this.#current);
+        this.#endpoints = endpoints;
+      },
+    });
   }
 
   /**
@@ -264,9 +282,9 @@ class Connection {
     const type = method.resolvedRequestType;
     const request = { namespace: this.#options.namespace, ...fields, requestId: fields.requestId || randomUUID() };
     const bytes = encode(type, request);
-    const count = this.#endpoints.length;
-    const attemptMsMax = Math.min(attemptMs, count > 1 ? ATTEMPT_MS_MAX : Infinity);
-    const shareMs = Math.max(ATTEMPT_MS_MIN, Math.min(attemptMsMax, timeoutMs / (count + 1)));
+    const given = this.#options.endpoints.length; // learned endpoints must not cut a slow answer short
+    const attemptMsMax = Math.min(attemptMs, given > 1 ? ATTEMPT_MS_MAX : Infinity);
+    const shareMs = Math.max(ATTEMPT_MS_MIN, Math.min(attemptMsMax, timeoutMs / (given + 1)));
     const deadline = performance.now() + timeoutMs;
     let uncertain;
     for (let failures = 1; ; failures++) {
@@ -275,7 +293,7 @@ class Connection {
       const until = Math.min(deadline, performance.now() + shareMs);
       let sent, isOutdated;
       try {
-        await endpoint.connect(until);
+        await this.#connect(endpoint, until);
         signal?.throwIfAborted();
         [sent, isOutdated] = [now(), endpoint.isOutdated];
         const answer = await endpoint.send(pathOf(method), bytes, this.#metadata(), until + waitMs, signal);
@@ -290,6 +308,7 @@ class Connection {
           throw finalError(error, uncertain);
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
+        const count = this.#endpoints.length;
         const roundDelayMs = Math.min(attemptMs / 2, Math.max(error.retryAfterMs ?? 0, retryDelayMs(failures / count)));
         const delayMs = failures % count ? 0 : roundDelayMs;
         // After REQUEST_TOO_OLD the cluster may have forgotten the id, and a retry could be applied a second time.
@@ -308,12 +327,12 @@ class Connection {
   async *stream(name, fields, how) {
     const method = methodOf(name);
     const bytes = encode(method.resolvedRequestType, { namespace: this.#options.namespace, ...fields });
-    const isFollower = (each) => each.nodeId && each !== this.#current && !each.isAvoided;
+    const isFollower = (each) => each.nodeId && each !== this.#current && !each.isAvoided && !each.isLearned;
     const endpoint = this.#endpoints.find(isFollower) ?? this.#current;
     let isFirst = true;
     this.#reload();
     try {
-      await endpoint.connect(performance.now() + ATTEMPT_MS_MAX, how.signal);
+      await this.#connect(endpoint, performance.now() + ATTEMPT_MS_MAX, how.signal);
       how.signal.throwIfAborted();
       for await (const answer of endpoint.stream(pathOf(method), bytes, this.#metadata(), how)) {
         const message = this.#messageOf(endpoint, method, answer);
@@ -347,11 +366,32 @@ class Connection {
     return { endpoint, client: endpoint.client, token, featureLevel: this.featureLevel, stream };
   }
 
+  async #connect(endpoint, until, signal) {
+    const mayHaveMoved = endpoint.isLearned && !endpoint.isConnected;
+    await endpoint.connect(until, signal);
+    if (mayHaveMoved && !(await this.#members.confirm(endpoint, until))) throw noMember(endpoint);
+  }
+
+  /** One attempt, which has no effect on the choice of the endpoint. */
+  async #listMembers(endpoint, until) {
+    const method = methodOf("ClusterService.ListMembers");
+    const bytes = encode(method.resolvedRequestType, { consistency: "READ_CONSISTENCY_STALE" });
+    this.#reload();
+    await endpoint.connect(until);
+    const { failure, response } = await endpoint.send(pathOf(method), bytes, this.#metadata(), until);
+    if (failure) throw errorOfCall(failure);
+    return decode(method.resolvedResponseType, response);
+  }
+
   /** Decode an answer, or throw its error, and note what it says about the cluster. */
   #messageOf(endpoint, method, { failure, response }) {
     const error = failure && errorOfCall(failure);
     const message = response && decode(method.resolvedResponseType, response);
     const origin = error?.metadata ?? message.header;
+    if (endpoint.isLearned && clusterOf(origin) && !isSameCluster(origin, this.#members.known)) {
+      this.#members.forget(endpoint);
+      throw noMember(endpoint);
+    }
     if (follows(this.#latest, origin)) {
       const text = `${endpoint.address} answers for the cluster as it was before a restore; stop that node`;
       throw new GarbageTruckError("unavailable", text);
@@ -367,13 +407,15 @@ class Connection {
     const { nodeId = "", leaderId = "", featureLevel = 0 } = message.header ?? {};
     [endpoint.nodeId, this.featureLevel] = [nodeId, featureLevel];
     if (leaderId && leaderId !== nodeId) this.#seek(leaderId);
+    if (message.header?.clusterId) this.#members.start();
     return message;
   }
 
   /** Ask the leader next. Until its endpoint is known, try those that have not answered yet. */
   #seek(leaderId) {
     const wanted = this.#endpoints.some((each) => each.nodeId === leaderId) ? leaderId : "";
-    const isUsable = (each) => each.nodeId === wanted && !each.isAvoided;
+    const mayGo = (each) => !each.isAvoided && (!each.isLearned || this.#current.isLearned);
+    const isUsable = (each) => each.nodeId === wanted && mayGo(each);
     this.#current = this.#endpoints.find(isUsable) ?? this.#current;
   }
 
@@ -387,7 +429,9 @@ class Connection {
   #reload() {
     const { context } = this.#credentials;
     this.#credentials.reload();
-    if (this.#credentials.context !== context) for (const each of this.#endpoints) each.use(this.#credentials.context);
+    if (this.#credentials.context === context) return;
+    const all = new Set([...this.#endpoints, ...this.#members.others.values()]);
+    for (const each of all) each.use(this.#credentials.context);
   }
 
   #metadata() {

@@ -59,6 +59,7 @@ PACKAGE = "garbagetruck.v1"
 ANY_GRANT = Right((), Scope.ANYWHERE)
 READS = Right((READ,), Scope.PART)
 ASKS_FIRST = Right((), Scope.ANYWHERE, sustains=True)
+FOLLOWS_MEMBERS = Right((), Scope.ANYWHERE, rated=False, sustains=True)  # clients ask in the background
 LISTS = Right((READ,), Scope.PART, sustains=True)
 LEASES = Right((LEASE,), Scope.PART, sustains=True)
 RENEWS = Right((LEASE,), Scope.PART, rated=False, renews=True)
@@ -120,7 +121,7 @@ METHODS: Mapping[str, Row] = {
     "WorkerService.Begin": (worker.begin, WORKS),
     "WorkerService.Answer": (worker.answer, WORKS),
     "ClusterService.GetStatus": (cluster.get_status, ANY_GRANT),
-    "ClusterService.ListMembers": (cluster.list_members, ASKS_FIRST),
+    "ClusterService.ListMembers": (cluster.list_members, FOLLOWS_MEMBERS),
     "ClusterService.AddMember": (cluster.add_member, ADMINISTERS_CLUSTER),
     "ClusterService.RemoveMember": (cluster.remove_member, ADMINISTERS_CLUSTER),
     "ClusterService.TransferLeadership": (cluster.transfer_leadership, OPERATES_CLUSTER),
@@ -414,7 +415,7 @@ class ApiServer:
         return response
 
     def _is_plain(self, context: Context) -> bool:
-        """Members' addresses are plaintext ports, so a caller with TLS is never sent there."""
+        """Members' addresses may be plaintext ports, so a caller with TLS is never sent there."""
         return self._node.access.tls is None or not _has_tls(context.auth_context())
 
     def _failure(self, error: Exception, name: str, *, repeatable: bool, plain: bool = True) -> errors.CallError:

@@ -114,7 +114,7 @@ class ClusterSection:
     members: Annotated[tuple[MemberSettings, ...], MEMBERS]
     """Every node of the cluster, including this one, with the addresses at which the others reach it. The list is used
     to found or join the cluster. Afterwards the cluster's records count (docs/operations/membership.md), and only this
-    node's own entry is read."""
+    node's own entry is read. Let `api` be the port that clients use: they then learn the other members."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -119,7 +119,7 @@ class Channel:
                 await tap.received(request, response)
             return response, trailers
 
-        def call(request: Any, *, timeout: float, metadata: Pairs = ()) -> UnaryCall:
+        def call(request: Any, *, timeout: float, metadata: Pairs = (), **_: object) -> UnaryCall:
             return UnaryCall(partial(exchange, request, timeout, metadata))
 
         return call
