@@ -64,7 +64,7 @@ class Members:
                 task.cancel()
             await asyncio.wait(self._tasks.values())
 
-    def _spawn(self, key: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _spawn(self, key: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
         async def run() -> None:
             with suppress(asyncio.CancelledError):  # its traceback would keep gRPC's threads running
                 await work()
