@@ -135,9 +135,9 @@ def test_i14_second_cluster_on_one_root_acknowledges_no_keep(tmp_path):
         until(lambda: (root / ".garbagetruck-fence-id").stat().st_mtime)
         new = Side(stack, tmp_path / "new", root)
         until(lambda: "another cluster cleans" in new.warnings())
-        with garbagetruck.connect_sync(new.cluster.endpoints, timeout=2) as hasty:
-            with pytest.raises(garbagetruck.Unavailable), hasty.use(path) as file:
-                file.keep()
+        hasty = stack.enter_context(garbagetruck.connect_sync(new.cluster.endpoints, timeout=2))
+        with pytest.raises(garbagetruck.Unavailable), hasty.use(path) as file:
+            file.keep()
         assert old.warnings() == ""
 
         old.cluster.stop()
