@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing_extensions import override
 
 from garbagetruck.client.calls.keeps import Kept, Key
-from garbagetruck.client.connection.process import FORKED, PROCESS, is_forked, let_grpc_stop
+from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, let_grpc_stop
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TemporaryCalls
@@ -30,8 +30,6 @@ VARIABLES = tuple(
 REOPEN_AFTER_S = 2.0
 REOPEN_AFTER_S_MIN = 0.3
 """Forks come in bursts. A later one puts the reopening off only by the minimum."""
-CONNECT_S_MAX = 6.0
-"""gRPC's threads run on until an attempt to connect has timed out, and a child of that time could not use gRPC."""
 JOIN_S_MAX = 0.1
 """A timer that has just fired waits for the lock, and then does nothing."""
 

@@ -16,7 +16,8 @@ from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, is_endpoint
 from garbagetruck.client.connection.failures import is_repeatable
-from garbagetruck.client.world import grpc_timeout
+from garbagetruck.client.connection.process import CONNECT_S_MAX, PROCESS
+from garbagetruck.client.world import grpc_timeout, monotonic_s
 from garbagetruck.v1.cluster_pb2 import MEMBER_ROLE_VOTER, ListMembersRequest, ListMembersResponse
 from garbagetruck.v1.header_pb2 import READ_CONSISTENCY_STALE
 
@@ -48,6 +49,7 @@ class Members:
         self._credentials = credentials
         self._may_learn = credentials.uses_tls or not credentials.has_token
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        """By the address that each asks. `_follow` has the empty key."""
         self._due_s = 0.0
         self.known = Known()
         self.is_started = False
@@ -59,6 +61,8 @@ class Members:
 
     async def close(self) -> None:
         self.is_started, self._due_s = False, 0.0
+        if any(self._tasks):  # an address is being asked
+            PROCESS.connects_until_s = monotonic_s() + CONNECT_S_MAX
         while self._tasks:
             for task in self._tasks.values():
                 task.cancel()

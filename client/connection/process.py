@@ -45,6 +45,8 @@ STUCK_S_MAX = 15.0
 """A caller that waits checks the thread this often, and gives up when it has been stuck for this long."""
 GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
+CONNECT_S_MAX = 6.0
+"""gRPC's threads run on until an attempt to connect has timed out, and a child of that time could not use gRPC."""
 EXITS_S_MAX = 6.0
 """A little more than a release takes during an outage."""
 POLL_S = 0.005
@@ -158,6 +160,8 @@ class _Process:
         self.thread: ClientThread | None = None
         self.exits: set[object] = set()
         """The exits of blocks that were sent, and have not ended."""
+        self.connects_until_s = 0.0
+        """Until when a client that has closed may still be connecting."""
         self.pid = os.getpid()
         self.refusal = ""
         """Why this forked child cannot use gRPC; empty if it can."""
@@ -248,7 +252,7 @@ def let_grpc_stop(within_s: float) -> None:
 
 
 def _wait_for_grpc_to_stop() -> None:
-    let_grpc_stop(GRPC_STOP_S_MAX)
+    let_grpc_stop(max(GRPC_STOP_S_MAX, PROCESS.connects_until_s - monotonic_s()))
     if _grpc_is_running() and turn_fork_handlers_off():
         logger.warning(
             "another library uses gRPC, and its calls will hang in the forked child, because this client has turned "

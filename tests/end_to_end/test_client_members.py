@@ -2,7 +2,9 @@
 
 import asyncio
 import datetime as dt
-from contextlib import AsyncExitStack
+import sys
+from contextlib import AsyncExitStack, closing
+from subprocess import PIPE
 
 import grpc
 import pytest
@@ -208,3 +210,31 @@ async def test_worker_starts_with_the_members_that_its_client_knows(three):
         worker = asyncio.create_task(truck.work("carts", lambda task: None))
         await eventually(lambda: dispatcher.polls)
     await worker
+
+
+FORKS = """
+import os, sys, garbagetruck
+def acquire():
+    with garbagetruck.connect_sync(sys.argv[1], timeout=10) as truck:
+        truck.acquire("a", holder="tester", ttl=3_600)
+        sys.stdin.readline()
+acquire()
+if not os.fork():
+    acquire()
+    os._exit(0)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.long
+async def test_child_connects_although_its_parent_tried_a_silent_member(three):
+    """gRPC's threads run on after closing, until an attempt to connect has timed out."""
+    tried = asyncio.Queue()
+    async with await asyncio.start_server(lambda _, writer: tried.put_nowait(writer), "127.0.0.1", 0) as silent:
+        serve(three[0], [three[0], Node(f"127.0.0.1:{silent.sockets[0].getsockname()[1]}")])
+        program = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKS, three[0].address, stdin=PIPE)
+        with closing(await tried.get()):
+            await program.communicate(b"\n")
+        while not tried.empty():
+            tried.get_nowait().close()
+    assert program.returncode == 0
