@@ -312,6 +312,11 @@ class Connection:
         """What has to end before the connection does: open sessions, their releases under way, and workers."""
         self.observer = observer_of(addresses) if world.own_thread else Observer()
 
+    @property
+    def access(self) -> tuple[str, bool]:
+        """For a command in a message: the given endpoints, and whether a token or TLS was given, too."""
+        return ",".join(self._addresses), self._credentials.are_given
+
     def sibling(self) -> "Connection":
         """Make another connection to the same cluster, with its own channels and its own choice of node."""
         made = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)

@@ -49,6 +49,8 @@ class Thread {
   closings = new Set();
   /** Why the thread has ended, if it has. */
   stopped = "";
+  /** For a command in a message: the given `endpoints`, and `hasCredentials`. */
+  access = {};
   /** The keys of the sessions and leases that do not keep the process alive. */
   #background = new Set();
   #thread;

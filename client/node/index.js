@@ -144,6 +144,8 @@ class Truck {
 
 async function start(settings) {
   const thread = new Thread();
+  const { endpoints, token, tokenFile, tls } = settings;
+  thread.access = { endpoints, hasCredentials: Boolean(token || tokenFile || tls) };
   try {
     await thread.run("connect", [settings]);
   } catch (error) {

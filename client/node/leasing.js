@@ -119,9 +119,11 @@ class Leasing {
 
   async #makeIn(block, folder, { prefix, suffix, mode, isFolder }) {
     const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
-    let problem = await places.sightProblem(folder.place, asked);
-    problem ||= await places.cleanerProblem(folder, isFolder, await (folder.owner ??= places.ownerOfNewFiles(folder)));
-    if (problem) throw invalid("dir", `${problem}; your roots are: ${choices}`);
+    const unseen = await places.sightProblem(folder.place, asked);
+    if (unseen) throw invalid("dir", `${unseen}; your roots are: ${choices}`);
+    const owner = await (folder.owner ??= places.ownerOfNewFiles(folder));
+    const problem = await places.cleanerProblem(folder, isFolder, owner, this.thread.access);
+    if (problem) throw invalid("dir", problem);
     const name = [prefix, drawName(), suffix, nameParameter === "prefix" ? "/" : ""].join("");
     const place = { ...folder.place, path: cleanup.parameters[nameParameter] + name };
     const own = { ...cleanup.parameters, [nameParameter]: place.path, handler: cleanup.handler };

@@ -3,6 +3,7 @@
 "use strict";
 
 const { randomUUID } = require("node:crypto");
+const { existsSync } = require("node:fs");
 const fs = require("node:fs/promises");
 const os = require("node:os");
 const path = require("node:path");
@@ -17,6 +18,7 @@ const ID_FILE = ".garbagetruck-fence-id";
 const HANDLER_FILE = ".garbagetruck-handler";
 const BUCKET_SCHEME = "s3://";
 const PROBE_PREFIX = ".garbagetruck-probe-";
+const UNIT_FILES = ["/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env"];
 const DRAWN_NAME = /gt0[a-z2-7]{13}/;
 const NOT_THERE = ["ENOENT", "ENOTDIR", "ENAMETOOLONG"];
 const O_TMPFILE = 0o20000000 | fs.constants.O_DIRECTORY; // of Linux
@@ -121,7 +123,8 @@ async function placeOf(location) {
 /** A link is a thing of its own, also if it leads to a root. */
 async function belowMarks(file) {
   for (const root of upwards(file).slice((await isLink(file)) ? 1 : 0)) {
-    const [rootId, host] = await Promise.all([mark(root, ID_FILE), mark(root, HOST_FILE)]);
+    const host = await mark(root, HOST_FILE);
+    const rootId = host ? "" : await mark(root, ID_FILE); // in a worker's root, any user may have made that file
     const below = path.relative(root, file).replaceAll(path.sep, "/");
     if (rootId || host) return { root, path: below, rootId, host, handler: await mark(root, HANDLER_FILE) };
   }
@@ -195,24 +198,55 @@ async function ownerOfNewFiles({ place, cleanerUid }) {
   }
 }
 
-/** Why a thing that this process makes in the folder could not be deleted; empty if it could. */
-async function cleanerProblem({ place, cleanerUid, cleanerGids }, forFolders, owner = process.geteuid?.()) {
+/** Why a thing that this process makes in the folder could not be deleted, with a remedy; empty if it could. */
+async function cleanerProblem(folder, forFolders, owner = process.geteuid?.(), access = {}) {
+  const { place, cleanerUid, cleanerGids, choices } = folder;
   if (isInBucket(place)) return "";
   const wanted = upwards(locationOf(place)).slice(0, place.path ? place.path.split("/").length + 1 : 1);
-  const found = await Promise.all(wanted.map(async (folder) => ({ folder, ...(await statOf(folder)) })));
+  const found = await Promise.all(wanted.map(async (each) => ({ folder: each, ...(await statOf(each)) })));
   const present = found.filter((each) => each.mode);
   const problem = present.length > 1 && (await detour(present.at(-1), present[0]));
-  if (problem) return problem;
+  if (problem) return `${problem}; your roots are: ${choices}`;
   const worker = place.host && (await fs.stat(path.join(place.root, HANDLER_FILE)));
   const [uid, gids] = worker ? [worker.uid, [worker.gid]] : [cleanerUid, cleanerGids];
   if (!uid || !process.geteuid || uid === owner) return "";
   const cleaner = `user ${uid}, who cleans ${place.root},`;
   if (forFolders) {
-    const remedy = "run this program as that user, or start a `garbagetruck worker --root` as this one";
-    return `${cleaner} could not delete the private folders of user ${owner}; ${remedy}`;
+    return `${cleaner} could not delete the private folders of user ${owner}; ${await remedyOf(choices, access)}`;
   }
   const closed = closedFolder(present, uid, gids, present.length < wanted.length);
-  return closed ? `${cleaner} could not delete files in ${closed.folder}; share its group, with mode 2770` : "";
+  const remedy = `share its group, with mode 2770; your roots are: ${choices}`;
+  return closed ? `${cleaner} could not delete files in ${closed.folder}; ${remedy}` : "";
+}
+
+/** A command that starts a worker for this user's folders, and its root. */
+async function remedyOf(choices, { endpoints, hasCredentials }) {
+  const manual = "see `garbagetruck docs any-user`";
+  const handlers = [...choices.matchAll(/worker (\S+) --root/g)].map((found) => found[1]);
+  if (!handlers.length) {
+    return `run this program as that user, or ask the operator for a worker's root, which you lack: ${manual}`;
+  }
+  const handler = handlers.includes("host") ? "host" : handlers[0];
+  const missing = UNIT_FILES.filter((each) => !existsSync(each));
+  if (hasCredentials && !missing.length && handler === "host") {
+    let name = "scratch";
+    for (let number = 1; !(await isForAnyUser(`/var/${name}`)); number++) name = `scratch${number}`;
+    return `run \`sudo systemctl enable --now garbagetruck-worker@var-${name}\`, and use the folder /var/${name}`;
+  }
+  const root = `/var/tmp/garbagetruck-${process.geteuid()}`;
+  const worker = `garbagetruck worker ${handler} --root ${root} --endpoints '${endpoints}'`;
+  const remedy = `keep \`install -d -m 700 ${root} && ${worker}\` running, and use the folder ${root}`;
+  const lack = `This host lacks ${missing.join(" and ") || "a unit for that handler"}`;
+  const needs = "so that command needs the TLS files and a worker's token in its variables";
+  return hasCredentials ? `${remedy}. ${lack}, ${needs}; ${manual}` : remedy;
+}
+
+/** Whether the folder is missing, or is one that the unit has made. Another one may hold somebody's files. */
+async function isForAnyUser(root) {
+  const marker = await fs.stat(path.join(root, HANDLER_FILE)).catch(() => {});
+  if (!marker) return !(await isThere(root));
+  const isPublic = (await fs.stat(root)).mode & WRITE;
+  return isPublic && marker.uid === 0 && (await mark(root, HANDLER_FILE).catch(() => {})) === "host";
 }
 
 /** Why the cleaner, on its way from the root, would not come to this folder. */

@@ -561,9 +561,9 @@ class New(Temporary):
         return made
 
     async def _make(self, folder: Folder) -> Place:
-        found = folder.found
-        if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner):
-            raise invalid("dir", f"{problem}; your roots are: {found.choices}")
+        found, access = folder.found, self._leasing.caller.connection.access
+        if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner, access=access):
+            raise invalid("dir", problem)
         drawn = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
         name = f"gt0{drawn}".join(self._affixes) + ("/" if found.name_parameter == "prefix" else "")
         parameters, place = dict(found.cleanup.parameters), Place()

@@ -5,12 +5,16 @@ The functions block. They run on the program's thread, so that a hanging disk de
 
 import errno
 import os
+import re
+import shlex
 import stat
+import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from copy import copy
 from importlib import import_module
+from itertools import count
 from pathlib import Path
 
 from garbagetruck.base import mounts
@@ -18,7 +22,7 @@ from garbagetruck.base.hosts import HOST_FILE, machine_of
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
-from garbagetruck.client.errors import invalid
+from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
 
 Location = str | os.PathLike[str]
@@ -29,6 +33,7 @@ CREATE_TRIES_MAX = 5
 """A handler with `remove_empty_folders` may remove the parent folder just before a thing is made in it."""
 LINKS_MAX = 40
 PROBE_PREFIX = ".garbagetruck-probe-"
+UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env")
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 """The only errors that say that nothing has this name."""
 
@@ -91,7 +96,8 @@ def spelled_like(place: Place, typed: Path) -> Place:
 def _below_marks(path: Path) -> Place:
     """A link is a thing of its own, also if it leads to a root."""
     for root in map(str, path.parents if os.path.islink(path) else (path, *path.parents)):  # noqa: PTH114 - never raises
-        root_id, host = _mark(root, ID_FILE), _mark(root, HOST_FILE)
+        host = _mark(root, HOST_FILE)
+        root_id = "" if host else _mark(root, ID_FILE)  # in a worker's root, any user may have made that file
         if root_id or host:
             below, handler = "/".join(path.relative_to(root).parts), _mark(root, HANDLER_FILE)
             return build_message("", Place, root=root, path=below, root_id=root_id, host=host, handler=handler)
@@ -101,14 +107,19 @@ def _below_marks(path: Path) -> Place:
 def _mark(root: str, name: str) -> str:
     """Empty if there is none, or if the folder is closed to this user. Raises `InvalidArgument` if nobody can tell."""
     try:
-        with open(f"{root}/{name}", "rb", buffering=0) as file:  # noqa: PTH123 - each block comes here
-            return file.read(MARK_BYTES_MAX).decode(errors="replace").strip()
+        with open(f"{root}/{name}", "rb", buffering=0, opener=_without_waiting) as file:
+            return (file.read(MARK_BYTES_MAX) or b"").decode(errors="replace").strip()
     except OSError as error:
         is_closed = isinstance(error, PermissionError) and not os.path.lexists(f"{root}/{name}")
         if is_closed or error.errno in (*NOT_THERE, errno.ELOOP, errno.EINVAL):
             return ""
         problem = f"{root}/{name} says whether that folder is a root, but cannot be read: {error.strerror}"
         raise invalid("", f"{problem}; mend that, and try again") from error
+
+
+def _without_waiting(path: str, flags: int) -> int:
+    """Any user can put a pipe into /tmp."""
+    return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 
 
 def places_on_the_way(typed: str) -> Iterator[Place]:
@@ -206,15 +217,20 @@ def owner_of_new_files(folder: FindFolderResponse) -> int | None:
     return None
 
 
-def cleaner_problem(folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None) -> str:
-    """Why a thing that this process makes in the folder could not be deleted; empty if it could."""
-    place = folder.place
+def cleaner_problem(
+    folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None, access: tuple[str, bool] = ("", False)
+) -> str:
+    """Why a thing that this process makes in the folder could not be deleted, with a remedy; empty if it could.
+
+    `access` is as `Connection.access`.
+    """
+    place, choices = folder.place, f"your roots are: {folder.choices}"
     if is_in_bucket(place):
         return ""
     root, wanted = Path(place.root), path_of(place)
     present = nearest(wanted) if place.path else root
     if present != root and (problem := _detour(root, present)):
-        return problem
+        return f"{problem}; {choices}"
     if place.host:
         worker = Path(root, HANDLER_FILE).stat()
         uid, gids = worker.st_uid, [worker.st_gid]
@@ -224,10 +240,35 @@ def cleaner_problem(folder: FindFolderResponse, *, for_folders: bool, owner: int
         return ""
     cleaner = f"user {uid}, who cleans {root},"
     if for_folders:
-        remedy = "run this program as that user, or start a `garbagetruck worker --root` as this one"
-        return f"{cleaner} could not delete the private folders of user {owner}; {remedy}"
+        return f"{cleaner} could not delete the private folders of user {owner}; {_remedy(folder.choices, *access)}"
     closed = _closed_folder(root, present, uid, gids, is_new=present != wanted)
-    return closed and f"{cleaner} could not delete files in {closed}; share its group, with mode 2770"
+    return closed and f"{cleaner} could not delete files in {closed}; share its group, with mode 2770; {choices}"
+
+
+def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:  # noqa: FBT001 - unpacked from a tuple
+    """A command that starts a worker for this user's folders, and its root."""
+    manual, handlers = "see `garbagetruck docs any-user`", re.findall(r"worker (\S+) --root", choices)
+    if not handlers:
+        return f"run this program as that user, or ask the operator for a worker's root, which you lack: {manual}"
+    missing = [each for each in UNIT_FILES if not os.path.lexists(each)]
+    if has_credentials and not missing and "host" in handlers:
+        root = next(filter(_is_for_any_user, (f"/var/scratch{each or ''}" for each in count())))
+        return f"run `sudo systemctl enable --now garbagetruck-worker@var-{Path(root).name}`, and use the folder {root}"
+    root, beside = f"/var/tmp/garbagetruck-{os.geteuid()}", Path(sys.executable).with_name("garbagetruck")  # noqa: S108
+    program, handler = str(beside) if beside.exists() else beside.name, "host" if "host" in handlers else handlers[0]
+    worker = shlex.join([program, "worker", handler, "--root", root, "--endpoints", endpoints])
+    remedy = f"keep `install -d -m 700 {root} && {worker}` running, and use the folder {root}"
+    lack = f"This host lacks {' and '.join(missing) or 'a unit for that handler'}"
+    needs = "so that command needs the TLS files and a worker's token in its variables"
+    return f"{remedy}. {lack}, {needs}; {manual}" if has_credentials else remedy
+
+
+def _is_for_any_user(root: str) -> bool:
+    """Whether the folder is missing, or is one that the unit has made. Another one may hold somebody's files."""
+    with suppress(OSError, InvalidArgument):
+        is_public = Path(root).stat().st_mode & stat.S_IWOTH
+        return bool(is_public) and Path(root, HANDLER_FILE).stat().st_uid == 0 and _mark(root, HANDLER_FILE) == "host"
+    return not os.path.lexists(root)
 
 
 def _detour(root: Path, folder: Path) -> str:

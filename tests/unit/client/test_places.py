@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from garbagetruck.client.temporary import places
 from garbagetruck.client.temporary.places import cleaner_problem
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
 
@@ -25,7 +26,7 @@ def test_shared_group_cleans_files_only(tmp_path):
     tmp_path.chmod(0o2770)
     assert not problem(tmp_path)
     assert not problem(tmp_path, "new/folders")
-    assert "worker --root" in problem(tmp_path, for_folders=True)
+    assert "ask the operator" in problem(tmp_path, for_folders=True)
     assert str(tmp_path) in problem(tmp_path, "new", shares_group=False)
 
 
@@ -39,3 +40,17 @@ def test_folder_that_keeps_the_cleaner_out_is_named(tmp_path, outer, inner, clos
     (tmp_path / "a").chmod(outer)
     found = problem(tmp_path, "a/b")
     assert f"{tmp_path / closed};" in found if closed else not found
+
+
+@pytest.mark.parametrize("installed", [True, False])
+def test_remedy_under_credentials_names_the_unit_or_what_is_missing(tmp_path, monkeypatch, installed):
+    monkeypatch.setattr(places, "UNIT_FILES", [str(tmp_path if installed else tmp_path / "worker.env")])
+    choices = "/srv/uploads, the root of a `garbagetruck worker host --root`"
+    folder = FindFolderResponse(place=Place(root=str(tmp_path)), cleaner_uid=CLEANER, choices=choices)
+    said = cleaner_problem(folder, for_folders=True, access=("n1:7601", True))
+    assert ("systemctl enable" in said, f"lacks {tmp_path}/worker.env" in said) == (installed, not installed)
+
+
+def test_pipe_in_place_of_a_marker_delays_nobody(tmp_path):
+    os.mkfifo(tmp_path / ".garbagetruck-host")
+    assert not places.place_of(str(tmp_path / "a")).root
