@@ -245,7 +245,7 @@ def cleaner_problem(
     return closed and f"{cleaner} could not delete files in {closed}; share its group, with mode 2770; {choices}"
 
 
-def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:  # noqa: FBT001 - unpacked from a tuple
+def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:
     """A command that starts a worker for this user's folders, and its root."""
     manual, handlers = "see `garbagetruck docs any-user`", re.findall(r"worker (\S+) --root", choices)
     if not handlers:

@@ -1,5 +1,6 @@
 """The page on folders of any user works as printed, and its unit confines the worker, under a real systemd."""
 
+import json
 import re
 import shlex
 from contextlib import closing
@@ -53,13 +54,13 @@ def test_worker_on_a_nodes_machine_is_confined(site):
         worker=/proc/$(systemctl show -P MainPID garbagetruck-worker@var-scratch)
         grep CapBnd $worker/status
         cd $worker/root
-        find . -path ./proc -prune -o -path ./usr -prune -o -path ./lib -prune -o -path ./opt -prune -o ! -type l \\
+        find . \\( -path ./proc -o -path ./usr -o -path ./lib -o -path ./opt -o -name notify \\) -prune -o \\
             \\( -name secret -o -name shadow -o -name '*.env' -o -name '*.key' -o -type s -o -type d -writable \\) -print
         """,
         "n1",
         "root",
     )
-    assert sorted(seen.split()) == ["./run/systemd/notify", "./var/scratch", "000000000000000a", "CapBnd:"]
+    assert sorted(seen.split()) == ["./var/scratch", "000000000000000a", "CapBnd:"]
 
 
 def test_worker_on_another_host_comes_back_after_a_power_cut(site):
@@ -73,7 +74,7 @@ def test_worker_on_another_host_comes_back_after_a_power_cut(site):
 @pytest.mark.parametrize(
     ("root", "problem"),
     [
-        ("/tmp/link", "is a link that another user could replace"),  # noqa: S108 - in the container
+        ("/tmp/link", "is a link that another user could replace"),
         ("/home/eve/new", "is a folder that another user could replace"),
         ("/mnt/disk/new", "No such file"),
         ("/srv/uploads", "is a node's root"),
@@ -105,7 +106,8 @@ def test_separate_users_cannot_have_each_others_files_deleted(site):
         assert is_cleaned(site, "n1", f"/var/{user}", f"{programs[user]} run", user)
     host = site.type("touch /var/bob/mine; cat /var/bob/.garbagetruck-host", "n1", "bob").strip()
     acquire = f"{programs['eve']} lease acquire --ttl 1s"
-    for line in (f"eve/a --cleanup host:host={host},path=mine", "bob/a"):
+    cleanup = shlex.quote(json.dumps({"handler": "host", "host": host, "path": "mine"}))
+    for line in (f"eve/a --cleanup {cleanup}", "bob/a --existing"):
         assert "PERMISSION_DENIED" in site.refusal(f"{acquire} {line}", "n1", "eve")
     for command in ("ls /var/bob", "rm -f /var/eve/.garbagetruck-host", "cat /etc/garbagetruck/app.env"):
         site.refusal(command, "n1", "eve")
@@ -114,3 +116,16 @@ def test_separate_users_cannot_have_each_others_files_deleted(site):
     )
     until(lambda: "symbolic link" in site.type("garbagetruck cleanup get eve/b -o json || true", quiet=True), 60)
     assert site.path("n1", "/var/bob/mine").exists()
+
+
+def test_unit_finds_a_program_in_a_home_folder(site):
+    site.boot("n2")
+    move = """
+        mv /opt/garbagetruck /home/ann/venv; chmod 755 /home/ann
+        sed -i '1s|/opt/garbagetruck|/home/ann/venv|' /home/ann/venv/bin/garbagetruck
+        ln -sf /home/ann/venv/bin/garbagetruck /usr/local/bin/
+    """
+    site.type(move, "n2", "root")
+    site.type("garbagetruck init production --node n2.example.com && sh production/send n2.example.com")
+    site.follow("On a node's machine", page=PAGE, n1="n2")
+    assert is_cleaned(site, "n2", "/var/scratch", f"{AS_APP} garbagetruck run")

@@ -177,8 +177,8 @@ def test_folders_are_swapped_for_links_during_cleanups(cluster, start, folder, o
 
 @pytest.mark.parametrize("kind", ["python", "node", "run"])
 def test_refusal_prints_a_command_that_works(start, block, folder, kind):
-    """The refused root belongs to the worker of a third user."""
-    block.shown = [(public(folder / "tmp"), "/var/tmp")]  # noqa: S108 - a folder of this test stands there
+    """The refused root belongs to the worker of another user."""
+    block.shown = [(public(folder / "tmp"), "/var/tmp")]
     theirs = public(folder / "root")
     worker = start(as_user(BOB, [*GARBAGETRUCK, "worker", "host", "--root", theirs]), umask=0o077)
     assert worker.stderr.readline().startswith("ready")
@@ -188,6 +188,7 @@ def test_refusal_prints_a_command_that_works(start, block, folder, kind):
     own = start(as_user(ANN, ["env", "--unset=GARBAGETRUCK_ENDPOINTS", "sh", "-c", command], block.shown))
     assert (said := own.stderr.readline()).startswith("ready"), said
     again = block(kind, ANN, root)
-    assert (made := folder / "tmp" / made_by(again).relative_to(Path(root).parent)).is_dir()
+    made = folder / "tmp" / made_by(again).relative_to(Path(root).parent)
+    assert made.is_dir()
     again.communicate("")
     until(lambda: not any(each.is_dir() for each in made.parent.iterdir()), 60)
