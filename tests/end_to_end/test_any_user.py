@@ -132,7 +132,8 @@ def serve(start, root, *flags):
 
 
 def made_by(process):
-    assert (line := process.stdout.readline()), process.stderr.read()
+    line = process.stdout.readline()
+    assert line, process.stderr.read()
     return Path(line.strip())
 
 
