@@ -530,10 +530,10 @@ async def test_i17_a_link_below_the_root_is_refused(run, folder, tmp_path):
     body = """
         const { cleanerProblem } = (await import("garbagetruck-cluster/places.js")).default;
         fs.symlinkSync(given.outside, `${given.folder}/link`);
-        say(await cleanerProblem({ place: { root: given.folder, path: "link/new" } }, false));
+        say(await cleanerProblem({ place: { root: given.folder, path: "link/new" }, choices: "a" }, false));
     """
     assert await run(body, folder=folder, outside=tmp_path) == [
-        f"{folder}/link leads through a link, and cleanups follow none"
+        f"{folder}/link leads through a link, and cleanups follow none; your roots are: a"
     ]
 
 
