@@ -1,3 +1,5 @@
+"""The root folder of the machines, which takes a minute to prepare."""
+
 import shutil
 
 import pytest

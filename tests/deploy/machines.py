@@ -102,9 +102,9 @@ class Machines:
 
     def _make(self, name):
         own, space = self.folder / name, self._name + name
-        for each in ("root", "changes", "work"):
+        for each in ("root", "changes", "overlay"):
             (own / each).mkdir(parents=True)
-        layers = f"lowerdir={self.root},upperdir={own}/changes,workdir={own}/work"
+        layers = f"lowerdir={self.root},upperdir={own}/changes,workdir={own}/overlay"
         run("mount", "-t", "overlay", "-o", layers, "overlay", own / "root")
         run("ip", "netns", "add", space)
         run("ip", "-n", self._name, *f"link add {name} up master switch type veth peer eth0 netns {space}".split())

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from tests.cluster_fixtures.pages import blocks
-from tests.deploy.files import session_program
+from tests.deploy.files import run, session_program
 from tests.deploy.holders import grace_ms, replacing, voters
 from tests.deploy.machines import PAGE, Machines
 from tests.support.waiting import until
@@ -162,8 +162,8 @@ def test_a_lone_machine_is_its_own_workstation(site):
     site.type("sudo systemctl stop ssh", "n1")
     init = f"/opt/garbagetruck/bin/garbagetruck init truck --node localhost --root '{root}' --scratch /var/tmp/jobs"
     site.type("\n".join(printed(site.type(init, "n1"))), "n1")
-    run = "sudo -u garbagetruck sh -ac '. /etc/garbagetruck/scratch.env; garbagetruck run -- mktemp'"
-    (made,) = re.findall(r"(?m)^(/var/tmp/jobs/\w+)/", site.type(run, "n1"))
+    job = "sudo -u garbagetruck sh -ac '. /etc/garbagetruck/scratch.env; garbagetruck run -- mktemp'"
+    (made,) = re.findall(r"(?m)^(/var/tmp/jobs/\w+)/", site.type(job, "n1"))
     acquire = "garbagetruck lease acquire a --ttl 1h --cleanup file:path=a --token-file truck/app.token"
     site.type(f"{variables}; {acquire}", "n1")
 
@@ -182,6 +182,8 @@ def test_machines_refuse_what_would_split_a_cluster(site):
     site.type("garbagetruck init production --node n2.example.com")
     site.type("sudo mkdir /srv/uploads", "n2")
     assert "storage that all machines share" in site.refusal("sh production/send --join n2.example.com")
+    run("cp", "--archive", site.folder / "uploads", site.path("n2", "/srv"))
+    assert "a copy is not enough" in site.refusal("sh production/send --join n2.example.com")
     assert list(voters(site)) == ["n1.example.com"]
 
     site.type("garbagetruck init second --node n1.example.com --root /srv/scratch")
