@@ -75,7 +75,7 @@ class Machines:
 
     def __init__(self, root, folder, shared=("uploads", "scratch")):
         self.root, self.folder, self.shared = root, folder, shared
-        self.desk = folder / "desk/root/home/ann"
+        self.desk = self.path("desk", "/home/ann")
         self._name = f"gt{secrets.token_hex(3)}"
         self._made, self._running = set(), {}
         self._followed, self._definitions = set(), []
