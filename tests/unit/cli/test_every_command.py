@@ -72,7 +72,7 @@ LOCAL = (
     OFFLINE
     | {"up", "serve", "bench", "version", "config check", "config show", "config example", "tls init", "tls renew"}
     | {"chaos list", "chaos run", "chaos simulate", "chaos mutants"}
-    | {"access token", "docs"}
+    | {"access token", "docs", "init"}
 )
 """Commands that are no call to a cluster, and so have none of the common flags."""
 NOT_OURS = {"help", "install_completion", "show_completion"}
@@ -116,7 +116,7 @@ def test_a_shell_completes_commands_flags_and_choices(typed: str, offered: str) 
 def test_help_lists_every_command_in_one_group() -> None:
     groups = re.findall(r"(?m)^.*[Cc]ommands.*:\n((?:  \w.*\n)+)", CliRunner().invoke(app, ["--help"]).stdout)
     everyday, operations, testing = ([line.split()[0] for line in lines.splitlines()] for lines in groups)
-    assert (everyday[:2], operations[0], testing) == (["up", "run"], "serve", ["bench", "chaos"])
+    assert (everyday[:2], operations[0], testing) == (["up", "run"], "init", ["bench", "chaos"])
     assert sorted(everyday + operations + testing) == sorted({each.split()[0] for each in COMMANDS})
 
 
