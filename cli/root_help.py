@@ -31,8 +31,7 @@ Everyday commands:
   version    Print the version.
 
 Commands for operators:
-  init       Write the files of a production cluster, and print the commands
-             that start it.
+  init       Write the files of a production cluster.
   serve      Run one node of a cluster.
   config     Check and show a node's configuration.
   tls        Make and renew certificates of nodes, the API and clients.

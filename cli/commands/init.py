@@ -45,10 +45,11 @@ def init(
         str | None, typer.Option(metavar="DSN", help="A database for the backup and the history.")
     ] = None,
 ) -> None:
-    """Write the files of a production cluster, and print the commands that start it.
+    """Write the files of a production cluster.
 
-    Each machine gets a folder with its configuration, certificates, grants and systemd unit. Run it again to add
-    machines, a root for scratch data or a database. It overwrites no key and no edited file, and calls no machine.
+    Each machine gets a folder with its configuration, certificates, grants and systemd unit. It prints the commands
+    that start the nodes. Run it again to add machines, a root for scratch data or a database. It overwrites no key and
+    no edited file, and calls no machine.
     """
     hosts, roots = hosts_of(node or ()), list(dict.fromkeys(root_of(each, "--root") for each in root or ()))
     scratch = "" if scratch is None else root_of(scratch, "--scratch")

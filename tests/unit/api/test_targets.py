@@ -10,6 +10,7 @@ from garbagetruck.cluster.api import server
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE
 from garbagetruck.cluster.api.errors import handler_disabled
 from garbagetruck.cluster.errors import NoLeader
+from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine import keep_table
 from garbagetruck.cluster.machine.model import CleanupSpec
 from tests.unit.api.callers import Caller, file, grant, token
@@ -40,7 +41,7 @@ async def test_answers_keep_their_order_over_several_requests(api):
 
     assert [each.standing for each in found] == [TRACKED, KEPT, UNTRACKED, INVALID] * 375
     assert [each.target for each in found] == ["" if "\udcff" in each else f"file:/{each}" for each in paths]
-    assert len(api.gateway.reads) == 2
+    assert api.gateway.reads.count(Consistency.LINEARIZABLE) == 2
     assert (found.keeps_remembered, found.keeps_since_ms) == (True, 0)
 
 
