@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.flags import examples_text
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
@@ -69,7 +70,7 @@ def init(
         new = [each for each in hosts if each not in folder.hosts]
         for host in new:
             folder.add_machine(host)
-        edited = folder.write()
+        folder.write()
     except SettingsError as error:
         note(*(f"Error: {problem}" for problem in error.problems))
         raise typer.Exit(Exit.REFUSED) from error
@@ -77,8 +78,8 @@ def init(
         fail(f"{path / CLUSTER}: handlers{error.at}: {error.problem}; {error.remedy}")
     except (SetupError, HandlerSettingsError, OSError, ValueError) as error:
         fail(error)
-    for file in edited:
-        note(f"Warning: {file} was edited, so it stays, and gets no later change; delete it to have it made again")
+    for warning in folder.warnings:
+        note(f"Warning: {warning}")
     say("\n".join(_commands(folder, new, adds_scratch=adds_scratch, adds_storage=adds_storage)))
 
 
@@ -89,6 +90,8 @@ def _commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_st
         path = str(folder.path / name)
         return shlex.quote(path if "/" in path and not path.startswith("-") else f"./{path}")
 
+    if adds_storage:
+        yield f"# If the database needs a password, first save it as {printable(file('secrets/db.password'))}."
     if folder.is_new:
         founder, *new = new
         yield "# Found the cluster. Each machine needs the package, and must let you in with ssh and sudo."

@@ -92,7 +92,10 @@ class FolderCommand(WrappedCommand):
             local = ", ".join(each for each in found.choices.split(", ") if not each.startswith(BUCKET_SCHEME))
             raise invalid("dir", f"{parent} is in a bucket, and TMPDIR is a folder; you may use: {local or 'none'}")
         self._block = self.truck.temp_dir(self._parent, **terms)
-        folder = await self._block.__aenter__()
+        try:
+            folder = await self._block.__aenter__()
+        except OSError as error:
+            raise invalid("dir", f"{error.filename} cannot be made: {error.strerror}; check its folder") from error
         if len(os.fsencode(folder)) > TMPDIR_BYTES_MAX:
             note(f"Warning: TMPDIR has over {TMPDIR_BYTES_MAX} bytes, too many for sockets in it; use a shorter --dir")
         assert folder.lease is not None

@@ -45,6 +45,10 @@ def open_root(folder: str, handler: str) -> "HostRoot":
     return root
 
 
+def _cluster_of(truck: Truck) -> str:
+    return truck._caller.connection.works_for  # noqa: SLF001  # it is no public name
+
+
 @dataclass(frozen=True, slots=True)
 class RunningWorker:
     """A worker from its start to its end. For the main thread, where signals arrive."""
@@ -75,9 +79,11 @@ class RunningWorker:
 
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, leave, number)
-        watching = asyncio.create_task(self._watch_root(working))
+        watching = asyncio.create_task(self._watch_root(truck, working))
         await asyncio.wait([working])
         watching.cancel()
+        if self.root is not None and self.root.cluster_id:
+            await asyncio.to_thread(self.root.leave)
         for ended in await asyncio.gather(watching, working, return_exceptions=True):
             if isinstance(ended, InvalidArgument) and ended.violations and ended.violations[0].field in ARGUMENTS:
                 field, problem = ended.violations[0].field, ended.violations[0].description
@@ -86,11 +92,13 @@ class RunningWorker:
                 raise ended
         return Exit.INTERRUPTED if signal.SIGINT in received else Exit.DONE
 
-    async def _watch_root(self, working: asyncio.Task[None]) -> None:
+    async def _watch_root(self, truck: Truck, working: asyncio.Task[None]) -> None:
         try:
             while self.root is not None:
                 await asyncio.sleep(ROOT_CHECK_S)
                 await asyncio.to_thread(self.root.verify)
+                if self.root.cluster_id:
+                    await asyncio.to_thread(self.root.stay, _cluster_of(truck))
         except HostError:
             if not working.cancelling():
                 working.cancel()
@@ -114,7 +122,7 @@ class RunningWorker:
     def _on_ready(self, truck: Truck) -> None:
         if self.root is not None:
             self.root.claim()
-            self.root.cluster_id = truck._caller.connection.works_for  # noqa: SLF001  # it is no public name
+            self.root.enter(_cluster_of(truck))  # no task may begin before this has returned
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
         note(f"ready: the cluster has accepted this worker for {self.name}{where}")
         if self.root is not None:

@@ -16,6 +16,8 @@ from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 
 def prepare(handler: str, root: Path) -> None:
     """Raises `HostError`. No folder above the root is made: its disk may be missing."""
+    if root.parts[1:2] in [("dev",), ("proc",), ("sys",)]:
+        raise HostError(f"the unit hides /{root.parts[1]} from its worker; choose a root elsewhere, such as below /run")
     with ExitStack() as undo:
         try:
             if not os.path.lexists(root):

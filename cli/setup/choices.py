@@ -76,7 +76,7 @@ cleanups = {cleanups}
 [worker]
 role = "worker"
 proofs = ["{worker}"]
-namespaces = ["default", "scratch"]
+namespaces = ["*"]
 handlers = ["host"]
 """
 _SCRATCH_GRANT = """
@@ -119,7 +119,7 @@ def cluster_tables(cluster_id: str, roots: Sequence[str], *, has_scratch: bool) 
     written = _toml(roots)
     if len({posixpath.basename(each) for each in roots}) < len(roots):  # a list names each root by its last part
         named = tomlkit.inline_table()
-        named.update({each[1:].replace("/", "-"): each for each in roots})
+        named.update({f"{posixpath.basename(each)}-{number}": each for number, each in enumerate(roots, start=1)})
         written = named.as_string()
     return _CLUSTER.format(id=cluster_id, roots=written, is_default=_toml(not has_scratch))
 

@@ -10,7 +10,8 @@
 
 Invariants:
 - Nothing is written until everything is checked.
-- A source is only created or appended to. A derived file is replaced only while it is as we wrote it, and a key never.
+- A source is only created or appended to. A derived file is replaced or removed only while it is as we wrote it,
+  and a key never.
 - Authorities and the founder are made only by the run that creates the folder. No authority's key is copied.
 """
 
@@ -46,6 +47,7 @@ _AUTHORITIES = (issuing.NODE_AUTHORITY, issuing.API_AUTHORITY)
 _RESERVED = re.compile(r"tls|secrets|send|machines|ca|api-ca|.*\.(toml|token|env|json)")
 _ENVIRONMENTS = {"app": "", "worker": "", SCRATCH: SCRATCH}
 """The grants whose variables each machine gets, with their namespaces."""
+_REMAKE = "delete it to have it made again"
 _NODE_HEADER = "# Made by `garbagetruck init` from cluster.toml. To change all nodes, edit that file.\n\n"
 
 
@@ -60,6 +62,7 @@ class Folder:
         self.path, self._templates = path, templates
         self.is_new = False
         self.hosts: list[str] = []
+        self.warnings: list[str] = []
         self._digests: dict[str, list[str]] = {}
         self._sources: dict[str, bytes] = {}
         """The sources that are new, or have grown."""
@@ -74,10 +77,16 @@ class Folder:
             raise SetupError(f"{problem}; name a new folder")
         try:
             record = json.loads(self._text(RECORD))
-            self.hosts = [each for each in choices.hosts_of(record["machines"]) if is_there(self.path / each)]
+            recorded = choices.hosts_of(record["machines"])
             self._digests = {name: [*digests] for name, digests in record["digests"].items()}
         except (ValueError, LookupError, TypeError, AttributeError, UsageError) as error:
             raise SetupError(f"{self.path / RECORD} is damaged; bring it back from a copy") from error
+        self.hosts = [each for each in recorded if is_there(self.path / each)]
+        self.warnings += [
+            f"{each} has no folder any more, and is forgotten" for each in recorded if each not in self.hosts
+        ]
+        if not self.hosts:
+            self.warnings.append("no machine is left to join; restore the cluster, or name a new folder to found one")
 
     @property
     def founder(self) -> str:
@@ -90,6 +99,7 @@ class Folder:
         name = re.sub(r"[^A-Za-z0-9]+", "-", self.path.resolve().name)[:40].strip("-") or "cluster"
         cluster_id = f"{name}-{secrets.token_hex(4)}"
         self._append(CLUSTER, choices.cluster_tables(cluster_id, roots, has_scratch=bool(scratch)))
+        self._append(".gitignore", "# This folder holds keys and tokens.\n*\n")
         proofs = {each: self._new_token(each) for each in ("admin", "app", "worker")}
         self._append(GRANTS, choices.first_grants([*roots, scratch] if scratch else roots, **proofs))
         for each in _AUTHORITIES:
@@ -107,11 +117,13 @@ class Folder:
             return False
         if root in self._roots():
             raise UsageError(f"{root} is a root already; name a folder of its own", "--scratch")
-        if handler is not None or SCRATCH in self._tables(GRANTS):
+        grant = self._tables(GRANTS).get(SCRATCH)  # an interrupted run may have added it
+        if handler is not None or (grant is not None and f"{root}/" not in str(grant)):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
             raise UsageError(f"there is a handler `tmp` or a grant `scratch` already; {remedy}", "--scratch")
+        if grant is None:
+            self._append(GRANTS, choices.scratch_grant(root, self._new_token(SCRATCH)))
         self._append(CLUSTER, choices.scratch_table(root))
-        self._append(GRANTS, choices.scratch_grant(root, self._new_token(SCRATCH)))
         return True
 
     def add_storage(self, dsn: str) -> bool:
@@ -145,6 +157,9 @@ class Folder:
     def _new_token(self, name: str) -> str:
         if not self._has(f"{name}.token"):
             self._append(f"{name}.token", grants.new_token() + "\n")
+        return self._proof(name)
+
+    def _proof(self, name: str) -> str:
         return grants.token_proof(self._text(f"{name}.token").strip())
 
     def _keep(self, name: str, signed: issuing.Signed) -> None:
@@ -178,11 +193,10 @@ class Folder:
 
     def _roots(self) -> list[str]:
         tables = HANDLERS.parse(self._tables(CLUSTER).get("handlers", {}))
-        handlers = [parse_handler(name, table) for name, table in tables.items()]
-        roots = configured_roots({each.name: each.options for each in handlers if each.kind == "file"})
+        roots = configured_roots(parse_handler(name, table) for name, table in tables.items())
         for root, own in product(roots, machine.OWN_FOLDERS):
-            if f"{own}/".startswith(f"{root}/"):
-                raise SetupError(f"the root {root} contains the node's own {own}; name a folder of its own")
+            if f"{own}/".startswith(f"{root}/") or root.startswith(f"{own}/"):
+                raise SetupError(f"the root {root} overlaps the node's own {own}; name a folder of its own")
         return roots
 
     # -- Derived files -------------------------------------------------------------------------------------------------
@@ -203,6 +217,9 @@ class Folder:
             grants.parse_grants(self._bytes(GRANTS))
         except grants.GrantsError as error:
             raise SetupError(f"{self.path / GRANTS}: {error}") from error
+        for name in ("admin", *_ENVIRONMENTS):
+            if self._has(file := f"{name}.token") and self._proof(name) not in self._text(GRANTS).lower():
+                self.warnings.append(f"no grant has the proof of {self.path / file}, so its variables will be refused")
         texts = self._variables(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
         texts["send"] = machine.script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
@@ -249,29 +266,32 @@ class Folder:
 
     # -- Writing -------------------------------------------------------------------------------------------------------
 
-    def write(self) -> list[Path]:
-        """Returns the derived files that were edited, and therefore stay as they are."""
+    def write(self) -> None:
         derived = dict(self._derived())
-        present = {name: self._bytes(name) for name in derived if self._has(name)}
-        outdated = [name for name, content in present.items() if content != derived[name]]
+        present = {name: self._bytes(name) for name in (*derived, *self._digests) if self._has(name)}
+        outdated = [name for name, content in present.items() if content != derived.get(name)]
         if keys := [name for name in outdated if name.endswith(("/node.key", "/api.key"))]:
             raise SetupError(f"{self.path / keys[0]} is not the key in {self.path / 'tls'}; delete it to get that one")
-        edited = [name for name in outdated if _digest(present[name]) not in self._digests.get(name, ())]
+        unedited = {name: present[name] for name in outdated if _digest(present[name]) in self._digests.get(name, ())}
+        for name in (each for each in outdated if each not in unedited):
+            self.warnings.append(f"{self.path / name} was edited, so it stays, and gets no later change; {_REMAKE}")
         for name in ("", "tls", "secrets", *self.hosts):
             (self.path / name).mkdir(mode=0o700, parents=True, exist_ok=True)
-        for name, content in self._sources.items():
-            write = replace_file if name in (CLUSTER, GRANTS) else create_file
+        for name, content in self._sources.items():  # of two first runs, the second fails at its first file
+            write = replace_file if name in (CLUSTER, GRANTS) and not self.is_new else create_file
             write((self.path / name).resolve(), content, mode=PRIVATE)
         # Recording both versions first lets the next run tell an interrupted one from an edit.
-        replaced = {name: present[name] for name in outdated if name not in edited}
-        self._record({name: [derived[name], replaced.get(name, derived[name])] for name in derived})
+        self._record(derived, unedited)
+        for name in unedited.keys() - derived.keys():  # its source is gone
+            (self.path / name).unlink()
         for name, content in derived.items():
-            if name in replaced or name not in present:
+            if name in unedited or name not in present:
                 replace_file(self.path / name, content, mode=PRIVATE)
-        return [self.path / name for name in edited]
+        self._record(derived)
 
-    def _record(self, versions: dict[str, list[bytes]]) -> None:
-        digests = {name: sorted(set(map(_digest, contents))) for name, contents in versions.items()}
+    def _record(self, *versions: dict[str, bytes]) -> None:
+        names = sorted({name for files in versions for name in files})
+        digests = {name: [_digest(files[name]) for files in versions if name in files] for name in names}
         record = json.dumps({"machines": self.hosts, "digests": digests}, indent=1)
         replace_file(self.path / RECORD, record + "\n", mode=PRIVATE)
 

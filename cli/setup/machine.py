@@ -39,12 +39,8 @@ def merged(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any
 
 
 def unit(template: Path, roots: Sequence[str]) -> str:
-    """The node's unit, which may write to these roots."""
+    """The node's unit, which may write to these roots. `install` uncovers those in /home and /tmp."""
     values = {"RequiresMountsFor": _paths([DATA_FOLDER, *roots]), "ReadWritePaths": _paths(f"-{x}" for x in roots)}
-    if any(re.match(r"/(home|root|run/user)(/|$)", each) for each in roots):
-        values["ProtectHome"] = "read-only"
-    if any(re.match(r"(/var)?/tmp(/|$)", each) for each in roots):
-        values["PrivateTmp"] = "no"
     return _with_values(template, values)
 
 

@@ -114,13 +114,20 @@ class Leasing {
       if (!REFUSES_FOLDER.test(error.reason)) throw error;
       if (this.#folders.get(key) === known) this.#folders.delete(key); // a new answer may differ, or say why
     }
-    return this.#makeIn(block, this.#folders.get(key) ?? (await this.#findFolder(key, location, how.isFolder)), how);
+    const explain = async (error) => {
+      if (error.reason !== "INVALID_ARGUMENT") throw error;
+      const closed = await places.accessProblem(location, error.message, how.isFolder, this.thread.access);
+      throw closed ? invalid("dir", closed) : error;
+    };
+    const folder = this.#folders.get(key) ?? (await this.#findFolder(key, location, how.isFolder).catch(explain));
+    return this.#makeIn(block, folder, how);
   }
 
   async #makeIn(block, folder, { prefix, suffix, mode, isFolder }) {
     const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
     const unseen = await places.sightProblem(folder.place, asked);
-    if (unseen) throw invalid("dir", `${unseen}; your roots are: ${choices}`);
+    const closed = unseen && (await places.accessProblem(folder.place.root, choices, isFolder, this.thread.access));
+    if (unseen) throw invalid("dir", closed || `${unseen}; your roots are: ${choices}`);
     const owner = await (folder.owner ??= places.ownerOfNewFiles(folder));
     const problem = await places.cleanerProblem(folder, isFolder, owner, this.thread.access);
     if (problem) throw invalid("dir", problem);
@@ -160,6 +167,8 @@ class Leasing {
         const text = `${location} ${ticket ? "was removed" : NOT_THERE}`;
         throw new GarbageTruckError("refused", text, { reason: "GONE" });
       }
+      const foreign = !resource && !found.isKept && (await places.clusterProblem(place, found.header.clusterId));
+      if (foreign) throw invalid("path", foreign);
       if (!resource && !found.isKept && !doubt && this.#liesInOpenBlock(location)) {
         const text = `the lease on ${location} is lost, so a cleanup may have deleted a part of it`;
         throw new GarbageTruckError("lost", text);

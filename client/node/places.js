@@ -15,6 +15,7 @@ const { shared } = require("./sharing");
 const { escaped } = require("./text");
 
 const ID_FILE = ".garbagetruck-fence-id";
+const CLUSTER_FILE = ".garbagetruck-fence-cluster";
 const HANDLER_FILE = ".garbagetruck-handler";
 const BUCKET_SCHEME = "s3://";
 const PROBE_PREFIX = ".garbagetruck-probe-";
@@ -172,6 +173,23 @@ async function sightProblem(place, asked) {
   return isSame ? "" : `${asked.root} is only a copy of the nodes' root ${root}`;
 }
 
+/** Why a cluster that does not know a thing cannot call it permanent; empty if it can. */
+async function clusterProblem({ root, host }, clusterId) {
+  const other = host ? await mark(root, CLUSTER_FILE) : "";
+  return !other || other === clusterId ? "" : `${root} is a root of another cluster, '${other}'; connect to that`;
+}
+
+/** The true cause of a refusal, if this user cannot enter a folder on the way. It then sees no root's id. */
+async function accessProblem(location, choices, forFolders, access = {}) {
+  for (const folder of location.startsWith("/") ? upwards(location).reverse() : []) {
+    if (await fs.stat(`${folder}/.`).then(() => false, ({ code }) => code === "EACCES")) {
+      const remedy = forFolders ? await remedyOf(choices, access) : "add this user to its group";
+      return `${folder} is closed to this user; ${remedy}`;
+    }
+  }
+  return "";
+}
+
 /** For the `root` of a first acquire. Call it after `sightProblem`. */
 function seenRoot(place) {
   const { root, rootId, host } = place;
@@ -306,7 +324,7 @@ async function createLikeParent(folder) {
 }
 
 module.exports = {
-  BUCKET_SCHEME, DRAWN_NAME, SET_GROUP, asTyped, cleanerProblem, create, follow, ignoring, isInBucket, isMissing,
-  isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName, realName, seenRoot, sightProblem,
-  upwards, withParents,
+  BUCKET_SCHEME, DRAWN_NAME, SET_GROUP, accessProblem, asTyped, cleanerProblem, clusterProblem, create, follow,
+  ignoring, isInBucket, isMissing, isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName,
+  realName, seenRoot, sightProblem, upwards, withParents,
 };

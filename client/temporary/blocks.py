@@ -553,9 +553,19 @@ class New(Temporary):
                 return await self._make(known)
         self._leasing.folders.pop(key, None)
         asked = places.place_of(location) if location else None
-        found = await self._run(self._leasing.find_folder(asked, for_folders=self._is_folder))
+        closed = partial(
+            places.access_problem, for_folders=self._is_folder, access=self._leasing.caller.connection.access
+        )
+        try:
+            found = await self._run(self._leasing.find_folder(asked, for_folders=self._is_folder))
+        except InvalidArgument as error:
+            if problem := closed(location, str(error)):
+                raise invalid("dir", problem) from error
+            raise
         if problem := places.sight_problem(found.place, asked):
-            raise invalid("dir", f"{problem}; your roots are: {found.choices}")
+            raise invalid(
+                "dir", closed(found.place.root, found.choices) or f"{problem}; your roots are: {found.choices}"
+            )
         made = await self._make(folder := Folder(found, places.owner_of_new_files(found)))
         self._leasing.remember(key, folder)
         return made
@@ -613,6 +623,10 @@ class Existing(Temporary):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
                 raise Gone(f"{location} {'was removed' if self._ticket else NOT_THERE}", reason="GONE")
+            if not (found.resource or found.is_kept) and (
+                problem := places.cluster_problem(found.place, found.header.cluster_id)
+            ):
+                raise invalid("path", problem)
             if not (found.resource or found.is_kept or found.doubt) and self._lies_in_open_block(location):
                 raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):

@@ -20,7 +20,7 @@ from pathlib import Path
 from garbagetruck.base import mounts
 from garbagetruck.base.hosts import HOST_FILE, machine_of
 from garbagetruck.base.printing import printable
-from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME, HANDLER_FILE, ID_FILE
+from garbagetruck.base.roots import BUCKET_SCHEME, CLUSTER_FILE, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
@@ -202,6 +202,21 @@ def sight_problem(place: Place, asked: Place | None = None) -> str:
         return f"this program does not see the nodes' root {place.root}; mount it at that path, readable for this user"
     if asked is not None and asked.root != place.root and not Path(asked.root).samefile(place.root):
         return f"{asked.root} is only a copy of the nodes' root {place.root}"
+    return ""
+
+
+def cluster_problem(place: Place, cluster_id: str) -> str:
+    """Why a cluster that does not know a thing cannot call it permanent; empty if it can."""
+    other = _mark(place.root, CLUSTER_FILE) if place.host else ""
+    return "" if other in ("", cluster_id) else f"{place.root} is a root of another cluster, {other!r}; connect to that"
+
+
+def access_problem(location: str, choices: str, *, for_folders: bool, access: tuple[str, bool]) -> str:
+    """The true cause of a refusal, if this user cannot enter a folder on the way. It then sees no root's id."""
+    for folder in reversed((Path(location), *Path(location).parents)) if location.startswith("/") else ():
+        if os.path.isdir(folder) and not os.access(folder, os.X_OK):  # noqa: PTH112 - never raises
+            remedy = _remedy(choices, *access) if for_folders else "add this user to its group"
+            return f"{folder} is closed to this user; {remedy}"
     return ""
 
 

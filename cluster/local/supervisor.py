@@ -30,7 +30,11 @@ from garbagetruck.base.addresses import split_address
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.children import python
 from garbagetruck.base.printing import printable
-from garbagetruck.cluster.config.loading import leaves
+from garbagetruck.cluster.config.checks import SettingsError
+from garbagetruck.cluster.config.loading import leaves, load_settings
+from garbagetruck.cluster.handlers.file.handler import configured_roots
+from garbagetruck.cluster.handlers.file.markers import leave_root
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.layout import EMBEDDED, LocalCluster, LocalNode, UpError, UpOptions, UpUsageError
 from garbagetruck.storage.embedded.server import EmbeddedPostgres, EmbeddedPostgresError, find_binaries, version_of
@@ -133,10 +137,20 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                     greeting=greeting,
                     refresh=partial(layout.copy_handlers, cluster.folder, options),
                 )
-                return asyncio.run(supervisor.run())
+                code = asyncio.run(supervisor.run())
+                _leave_roots(cluster.nodes[0])
+                return code
     except UpError as error:
         print(_for_terminal(str(error)), file=err)
         return EXIT_USAGE if isinstance(error, UpUsageError) else EXIT_FAILED
+
+
+def _leave_roots(node: LocalNode) -> None:
+    """The next `up` may begin a new cluster there at once."""
+    with contextlib.suppress(SettingsError, HandlerSettingsError):
+        settings = load_settings(node.config, os.environ).settings
+        for root in configured_roots(settings.handlers.values()):
+            leave_root(Path(root), settings.cluster.id)
 
 
 def serve_command(node: LocalNode) -> Sequence[str]:

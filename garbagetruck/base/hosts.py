@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from garbagetruck.base.files import sync_folder
-from garbagetruck.base.privileged import open_plain, pinned, real_path
+from garbagetruck.base.privileged import open_mark, open_plain, pinned, real_path
 from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, blaming, decode
 
 HOST_FILE = ".garbagetruck-host"
@@ -31,7 +31,7 @@ def host_id(root: str | os.PathLike[str]) -> str:
     """Read the id that a worker has stored in its root. Raises `HostError`."""
     path = Path(root, HOST_FILE)
     try:
-        with blaming(path), open(path, "rb", opener=open_plain) as file:
+        with blaming(path), open(path, "rb", opener=open_mark) as file:
             found = decode(file.read(SECRET_BYTES_MAX), "replace").strip()
     except FileError as error:
         if error.is_missing:

@@ -79,6 +79,11 @@ def views(path: Path) -> list[tuple[Path, Mount]]:
     return found
 
 
+def mounts_at(path: str) -> dict[str, Mount]:
+    """The mounts whose mount point is this real path, by their ids."""
+    return {fields[0]: _mount(point, fields) for point, fields in rows(MOUNTS, 4) if point == path and "-" in fields}
+
+
 def _mount(point: str, fields: list[str]) -> Mount:
     kind, source = fields[fields.index("-") + 1 :][:2]
     return Mount(fields[0], fields[2], _unescaped(fields[3]), point, kind, _unescaped(source))

@@ -67,6 +67,11 @@ def open_plain(path: str | Path, flags: int, owners: Collection[int] = (), *, di
     return descriptor
 
 
+def open_mark(path: str | Path, flags: int, owners: Collection[int] = ()) -> int:
+    """As `open_plain`, but only root refuses a link. Kubernetes gives programs their files through links."""
+    return open_plain(path if is_root() else os.path.realpath(path), flags, owners)
+
+
 def _check_plain(descriptor: int, owners: Collection[int]) -> None:
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode):

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 ID_FILE = ".garbagetruck-fence-id"
 """In a root of the nodes. Begins like the name of the lock, but not like a marker's: workers search for those."""
+CLUSTER_FILE = ".garbagetruck-fence-cluster"
+"""In a root of the nodes or of a worker: the id of the cluster that cleans there, or did so last."""
 HANDLER_FILE = ".garbagetruck-handler"
 """In the root of a `garbagetruck worker`: the name of its handler."""
 TEMPORARY_HOLDER = "temp@"

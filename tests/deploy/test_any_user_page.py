@@ -36,9 +36,9 @@ def is_cleaned(site, machine, root, run=f"{AS_APP} {PROGRAM} run", user="ann"):
 
 def test_refusal_prints_a_command_that_works(site):
     """The usual root is taken by a folder that must not be opened to all."""
-    site.type("sudo mkdir /var/scratch && sudo usermod --append --groups garbagetruck bob", "n1")
+    site.type("sudo mkdir /var/scratch", "n1")
     refusal = site.refusal(f"{AS_APP} {PROGRAM} run -- true", "n1")
-    site.type("sudo rmdir /var/scratch && sudo gpasswd --delete bob garbagetruck", "n1")
+    site.type("sudo rmdir /var/scratch", "n1")
     command, root = re.search(r"`(.+?)`, and use the folder ([\w/]+)", refusal).groups()
     assert (root, "gtk_" in refusal) == ("/var/scratch1", False)
     site.type(command, "n1")

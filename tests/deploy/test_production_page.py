@@ -17,6 +17,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_800)]
 
 RECOVERY, MEMBERS = "docs/operations/disaster-recovery.md", "docs/operations/membership.md"
+BY_HAND = "scp -r production/n1.example.com n1.example.com:"
 THREE = ("n1", "n2", "n3")
 DATABASE = """
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=db.example.com -addext subjectAltName=DNS:db.example.com \
@@ -110,6 +111,11 @@ def test_one_machine_grows_to_three_under_load(site):
             until(lambda: "clock" not in site.type("garbagetruck lease list --resource clock -o json", quiet=True), 90)
             site.boot("n1")
             assert "only once" in site.refusal("sh production/send --bootstrap n1.example.com")
+            site.type("touch production/n1.example.com/founder")  # as in an old copy
+            assert "a node answers" in site.refusal("sh production/send --bootstrap n1.example.com")
+            assert "has cleaned" in site.refusal(
+                f"{BY_HAND} && ssh n1.example.com sh n1.example.com/install --bootstrap"
+            )
             assert "member remove" in site.refusal("sh production/send --join n1.example.com")
             site.follow("Replace a machine", n3="n1")
 
@@ -148,6 +154,7 @@ def test_machines_are_restored(site, loss):
 
     (incarnation,) = re.findall(r"(?m)^incarnation +(\d+)", site.follow(loss, page=RECOVERY))
     assert lease_id in site.follow("After the restore", page=RECOVERY, part=slice(1))
+    assert f"incarnation is {incarnation};" in site.refusal("sh production/send --join n2.example.com")
     site.type(f"sed -i 's/^incarnation = 1/incarnation = {incarnation}/' production/cluster.toml")
     for node in THREE[1:]:
         site.follow("After the restore", page=RECOVERY, part=slice(1, 2), n2=node)
@@ -161,18 +168,18 @@ def test_machines_are_restored(site, loss):
 def test_a_lone_machine_is_its_own_workstation(site):
     """It has no SSH, its root is unusual, and it comes back after a power cut."""
     root, variables = "/home/our 100% data", ". ./truck/operator.env"
-    site.type("sudo systemctl stop ssh", "n1")
-    init = f"/opt/garbagetruck/bin/garbagetruck init truck --node localhost --root '{root}' --scratch /var/tmp/jobs"
+    site.type("sudo systemctl stop ssh && sudo mkdir /var/tmp/jobs && sudo ln -s /var/tmp/jobs /srv/jobs", "n1")
+    init = f"/opt/garbagetruck/bin/garbagetruck init truck --node localhost --root '{root}' --scratch /srv/jobs"
     site.type("\n".join(printed(site.type(init, "n1"))), "n1")
     job = "sudo -u garbagetruck sh -ac '. /etc/garbagetruck/scratch.env; garbagetruck run -- mktemp'"
-    (made,) = re.findall(r"(?m)^(/var/tmp/jobs/\w+)/", site.type(job, "n1"))
+    (made,) = re.findall(r"(?m)^/.*/jobs/(\w+)/", site.type(job, "n1"))
     acquire = "garbagetruck lease acquire a --ttl 1h --cleanup file:path=a --token-file truck/app.token"
     site.type(f"{variables}; {acquire}", "n1")
 
     site.power_off("n1")
     site.boot("n1")
 
-    until(lambda: not site.path("n1", made).exists(), 60)
+    until(lambda: not site.path("n1", f"/var/tmp/jobs/{made}").exists(), 60)
     status = json.loads(site.type(f"{variables}; garbagetruck status -o json", "n1"))
     assert (status["leases"], status["warnings"]) == (1, [])
 
@@ -206,3 +213,5 @@ def test_machines_refuse_what_would_split_a_cluster(site):
     assert "# changed" in site.path("n3", "/etc/garbagetruck/grants.toml").read_text()
     shutil.rmtree(site.desk / "production/n2.example.com")
     site.type("sh production/send")
+    shutil.rmtree(site.desk / "production/n1.example.com")
+    assert "n1.example.com has no folder" in site.refusal("sh production/send")

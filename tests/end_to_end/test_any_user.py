@@ -193,3 +193,41 @@ def test_refusal_prints_a_command_that_works(start, block, folder, kind):
     assert made.is_dir()
     again.communicate("")
     until(lambda: not any(each.is_dir() for each in made.parent.iterdir()), 60)
+
+
+@pytest.mark.parametrize("kind", ["python", "node", "run"])
+def test_closed_root_is_named_with_the_command(cluster, block, kind):
+    cluster.files.chmod(0o700)
+    refusal = block(kind, ANN, cluster.files).communicate("")[1]
+    assert f"{cluster.files} is closed to this user; keep `install" in refusal, refusal
+
+
+def test_run_explains_a_root_that_it_cannot_write(start, block, folder):
+    serve(start, root := public(folder / "root", 0o755))
+    refusal = block("run", ANN, root).communicate("")[1]
+    assert "Permission denied" in refusal
+    assert "Traceback" not in refusal
+
+
+def test_ordinary_worker_reads_its_host_id_through_a_link(start, folder):
+    root = public(folder / "root")
+    (folder / "id").write_text("pod-0123456789abcdef\n")
+    (root / ".garbagetruck-host").symlink_to(folder / "id")
+    os.lchown(root / ".garbagetruck-host", BOB, BOB)
+    worker = start(as_user(BOB, [*GARBAGETRUCK, "worker", "host", "--root", root]))
+    assert "as host pod-0123456789abcdef" in worker.stderr.readline()
+
+
+@pytest.mark.parametrize("kind", ["python", "node"])
+def test_i14_thing_of_another_clusters_worker_is_not_called_permanent(start, folder, node_project, kind):
+    worker = serve(start, root := public(folder / "root"))
+    worker.terminate()
+    worker.wait()
+    (root / "thing").touch()
+    command = {
+        "python": [sys.executable, "-c", "import garbagetruck, sys\nwith garbagetruck.use(sys.argv[1]): pass"],
+        "node": [program("node"), "-e", 'require("garbagetruck-cluster").use(process.argv[1], () => {})'],
+    }[kind]
+    assert start([*command, root / "thing"], cwd=node_project).wait() == 0
+    (root / ".garbagetruck-fence-cluster").write_text("other\n")
+    assert "a root of another cluster" in start([*command, root / "thing"], cwd=node_project).communicate("")[1]

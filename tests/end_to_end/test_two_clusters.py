@@ -132,9 +132,9 @@ def test_i14_second_cluster_on_one_root_acknowledges_no_keep(tmp_path):
         old = Side(stack, tmp_path / "old", root := tmp_path / "root")
         old.line("namespace set billing")
         path, _ = upload(stack.enter_context(old.connect()), root, "temporary")
-        until(lambda: (root / ".garbagetruck-fence-id").stat().st_mtime)
+        until((root / ".garbagetruck-fence-cluster").exists)
         new = Side(stack, tmp_path / "new", root)
-        until(lambda: "another cluster cleans" in new.warnings())
+        until(lambda: "another cluster" in new.warnings())
         hasty = stack.enter_context(garbagetruck.connect_sync(new.cluster.endpoints, timeout=2))
         with pytest.raises(garbagetruck.Unavailable), hasty.use(path) as file:
             file.keep()
@@ -143,3 +143,10 @@ def test_i14_second_cluster_on_one_root_acknowledges_no_keep(tmp_path):
         old.cluster.stop()
         new.line("namespace set billing")
         until(lambda: is_permanent(new, path))
+
+
+def test_next_cluster_of_up_has_the_root_at_once(tmp_path):
+    for name in ("first", "second"):
+        with ExitStack() as stack:
+            Side(stack, tmp_path / name, root := tmp_path / "root")
+            assert (root / ".garbagetruck-fence-cluster").read_text() == f"{name}\n"

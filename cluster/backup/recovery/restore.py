@@ -189,7 +189,9 @@ def restore(
     with reading(
         source, cluster_id=settings.cluster.id, skips=skips_of(settings), level=settings.node.feature_level
     ) as found:
-        number = choose_incarnation(incarnation, max(found.identity.incarnation, found.state.incarnation))
+        highest = max(found.identity.incarnation, found.state.incarnation)
+        # A file or folder knows of no later restore, but the configuration may.
+        number = choose_incarnation(incarnation or max(highest, settings.cluster.incarnation) + 1, highest)
         # Without the level, the next incarnation's first leader with a storage draws the id.
         known = features.at(settings.node.feature_level).incarnation_ids
         new = Incarnation(number, random.randbytes(ID_BYTES).hex() if known else "")

@@ -131,10 +131,6 @@ class FenceTable:
                 raise OSError(errno.ENOSPC, "the fence's table could not be written in full")
 
 
-def lock_name(cluster_id: str) -> str:
-    return f"{RESERVED_PREFIX}fence-{hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()}"
-
-
 class Fence:
     """One root's lock and table, for one cluster. Used from any thread; made without touching the disk.
 
@@ -144,7 +140,7 @@ class Fence:
     def __init__(self, root: str, cluster_id: str, owners: Collection[int] = ()) -> None:
         """`root` has no links. `owners` is as for `open_plain`."""
         self._root, self._owners = root, owners
-        self._name = lock_name(cluster_id)
+        self._name = f"{RESERVED_PREFIX}fence-{hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()}"
         self._path = f"{root}/{self._name}"
         self._mutex = threading.Lock()
         self._descriptor = -1

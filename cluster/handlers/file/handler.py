@@ -14,7 +14,7 @@ Must not know: how a thing is removed (removal.py).
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -58,7 +58,7 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
     WrongStore,
 )
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_duration_ms, read_options
 
 ROOTS_MAX = 64
 TRASH_MS_MIN = 1_000
@@ -565,10 +565,10 @@ def file_handlers(
     return make
 
 
-def configured_roots(handlers: Mapping[str, Mapping[str, object]]) -> list[str]:
-    """The roots in the options of these handlers, without a look at a disk. Raises `HandlerSettingsError`."""
+def configured_roots(handlers: Iterable[HandlerSettings]) -> list[str]:
+    """The roots of the `file` handlers among these, without a look at a disk. Raises `HandlerSettingsError`."""
     table, paths = RootTable(), list[str]()
-    for name, options in handlers.items():
+    for name, options in ((each.name, each.options) for each in handlers if each.kind == SCHEME):
         own = [root.configured for root in _read_roots(name, read_options(name, options, FileOptions).roots)]
         table.enter(name, own)
         paths += own

@@ -4,7 +4,8 @@ A node leaves a marker in its roots, and a worker its host id. If two of them re
 deleted under one while it is leased under the other. So whoever comes second is refused.
 
 Two clusters must not share a root either, since neither knows the other's leases. But a new cluster may take over the
-roots of one that is gone. So running nodes keep touching a root's id, and only a recent touch refuses another cluster.
+roots of one that is gone. So a root names its cluster in a file that is touched while that runs, and only a recent
+touch refuses another one.
 
 The search is bounded, and sees only this process's mounts: it catches mistakes, and proves nothing. All of it blocks.
 """
@@ -14,22 +15,24 @@ import hashlib
 import os
 import time
 from collections import deque
-from collections.abc import Collection, Iterator
-from itertools import chain, islice
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 
-from garbagetruck.base.hosts import HOST_FILE
-from garbagetruck.base.privileged import pinned
-from garbagetruck.base.roots import ID_FILE
+from garbagetruck.base.hosts import HOST_FILE, store_mark
+from garbagetruck.base.privileged import open_plain, pinned
+from garbagetruck.base.roots import CLUSTER_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import TRASH
+from garbagetruck.cluster.handlers.file.walk import closing
 
 MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
 """Begins like the name of the lock, so that a script which spares the lock spares the marker, too."""
 ENTRIES_MAX = 10_000
 """How many entries are read below a root in all, and in each folder above it."""
 TOUCHED_S_MAX = 10.0
-"""How long a touch of a root's id counts. Nodes touch it whenever they compare their stores, every two seconds."""
+"""How long a touch counts. Nodes touch their roots whenever they compare their stores, every two seconds."""
+_CLUSTER_BYTES_MAX = 128
 
 
 def digest_of(real: str) -> str:
@@ -39,12 +42,12 @@ def digest_of(real: str) -> str:
 
 def hosts_above(real: str) -> Iterator[Path]:
     """The host files at and above a folder."""
-    return filter(os.path.lexists, (folder / HOST_FILE for folder in _upwards(real)))
+    return filter(os.path.lexists, (folder / HOST_FILE for folder in upwards(real)))
 
 
 def markers_above(real: str) -> Iterator[Path]:
     """The nodes' markers at and above a folder. Those of a node that has it under another path take a search."""
-    for folder in _upwards(real):
+    for folder in upwards(real):
         yield from filter(os.path.lexists, [folder / f"{MARKER_PREFIX}{digest_of(str(folder))}"])
         names = (each.name for each in islice(_entries(folder), ENTRIES_MAX))
         yield from (folder / name for name in names if name.startswith(MARKER_PREFIX))
@@ -67,17 +70,41 @@ def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
                     folders.append(path)
 
 
-def other_cluster(real: str, own_lock: str, mount_points: Collection[str]) -> str | None:
-    """Why a root is refused, if the nodes of a cluster with another lock run at, above or below it."""
-    for folder in chain(_upwards(real), (each.parent for each in marks_below(real, mount_points))):
-        with contextlib.suppress(OSError):
-            is_in_use = abs(time.time() - (folder / ID_FILE).lstat().st_mtime) < TOUCHED_S_MAX
-            if is_in_use and not os.path.lexists(folder / own_lock):
-                return (
-                    f"another cluster cleans {folder} now, and each could delete in {real} what the other protects; "
-                    "use separate folders, or first take that root out of the other cluster"
-                )
+def cluster_at(folder: Path, owners: Collection[int] = ()) -> tuple[str, bool]:
+    """The cluster that cleans a root, or did so last, and whether it runs. Empty if none is known."""
+    with contextlib.suppress(OSError), closing(open_plain(folder / CLUSTER_FILE, os.O_RDONLY, owners)) as file:
+        is_running = abs(time.time() - os.fstat(file).st_mtime) < TOUCHED_S_MAX
+        return os.read(file, _CLUSTER_BYTES_MAX).decode(errors="replace").strip(), is_running
+    return "", False
+
+
+def other_cluster(real: str, own: str, folders: Iterable[Path], owners: Collection[int] = ()) -> str | None:
+    """Why the root `real` is refused, if another cluster runs in one of these folders."""
+    for folder in folders:
+        cluster, is_running = cluster_at(folder, owners)
+        if is_running and cluster not in ("", own):
+            return (
+                f"another cluster, {cluster!r}, cleans {folder} now, and each could delete in {real} what the other "
+                "protects; use separate folders, or first take that root out of the other cluster"
+            )
     return None
+
+
+def show_cluster(folder: Path, own: str, owners: Collection[int] = ()) -> None:
+    """Show that this cluster runs in a root, as far as the disk allows. Call it unless `other_cluster` refuses."""
+    with contextlib.suppress(OSError):
+        if cluster_at(folder, owners)[0] == own:
+            with contextlib.suppress(PermissionError):  # another user has made it
+                return os.utime(folder / CLUSTER_FILE, follow_symlinks=False)
+        store_mark(folder / CLUSTER_FILE, own, replace=True)
+    return None
+
+
+def leave_root(folder: Path, own: str, owners: Collection[int] = ()) -> None:
+    """Let the next cluster in at once."""
+    with contextlib.suppress(OSError):
+        if cluster_at(folder, owners)[0] == own:
+            os.utime(folder / CLUSTER_FILE, (0, 0), follow_symlinks=False)
 
 
 def conflict(real: str, mark: Path) -> str:
@@ -93,7 +120,7 @@ def conflict(real: str, mark: Path) -> str:
     )
 
 
-def _upwards(real: str) -> list[Path]:
+def upwards(real: str) -> list[Path]:
     return [Path(real), *Path(real).parents]
 
 

@@ -19,20 +19,23 @@ import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 
 from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.mounts import MOUNTS, rows
-from garbagetruck.base.roots import ID_FILE
-from garbagetruck.cluster.handlers.file.fence import lock_name
+from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
+    cluster_at,
     conflict,
     digest_of,
     hosts_above,
     marks_below,
     other_cluster,
+    show_cluster,
+    upwards,
 )
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.rehearsal import PROBE_PREFIX, owner_of_new_files, probe_name, rehearse
@@ -93,8 +96,7 @@ class Markers:
         """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
         if mark := next(hosts_above(real), None):
             return conflict(real, mark)
-        is_newcomer = self.cluster_id and not self._has_lock(folder)
-        if is_newcomer and (problem := other_cluster(real, lock_name(self.cluster_id), mount_points())):
+        if problem := self.rival(real):
             return problem
         if self.is_marked(real, folder):
             return None
@@ -108,6 +110,14 @@ class Markers:
         # Only a new root is searched. A worker that comes later finds the marker above its own root.
         below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
         return next((conflict(real, each) for each in below), None)
+
+    def rival(self, real: str) -> str | None:
+        """Why the root is refused, if another cluster runs there. Only a newcomer searches below it."""
+        if not self.cluster_id:
+            return None
+        is_newcomer = cluster_at(Path(real))[0] != self.cluster_id
+        below = (each.parent for each in marks_below(real, mount_points())) if is_newcomer else ()
+        return other_cluster(real, self.cluster_id, chain(upwards(real), below))
 
     def keep(self, real: str, folder: int) -> str:
         """Give the open `folder` an id and the marker, and record both. Raises as `_read_id` does.
@@ -131,13 +141,9 @@ class Markers:
             if self._folder is not None and known != stored:
                 self._folder.mkdir(exist_ok=True)
                 replace_file(self._folder / digest, known)
-        with contextlib.suppress(OSError):
-            if self._has_lock(folder):  # without it, this cluster's other nodes would take the touch for a stranger's
-                os.utime(ID_FILE, dir_fd=folder, follow_symlinks=False)
+        if self.cluster_id and not other_cluster(real, self.cluster_id, [Path(real)]):
+            show_cluster(Path(f"/proc/self/fd/{folder}"), self.cluster_id)
         return found
-
-    def _has_lock(self, folder: int) -> bool:
-        return look(folder, lock_name(self.cluster_id).encode()) is not None
 
     def _stored(self, digest: str) -> str | None:
         """The id in the data folder; "" if that records only the marker, and None if it does not know the root."""
@@ -171,8 +177,6 @@ def _offer_id(folder: int, drawn: str) -> None:
     unfinished = probe_name()
     with contextlib.suppress(OSError):
         _create(unfinished, folder, f"{drawn}\n")
-        with contextlib.suppress(OSError):  # a new id does not count as touched
-            os.utime(unfinished, (0, 0), dir_fd=folder, follow_symlinks=False)
         rename_no_replace(folder, unfinished.encode(), ID_FILE.encode(), by_link=True)
         with closing(os.open(".", os.O_RDONLY, dir_fd=folder)) as listed:
             os.fsync(listed)
@@ -182,7 +186,7 @@ def _offer_id(folder: int, drawn: str) -> None:
 
 def _is_empty(folder: str) -> bool:
     with os.scandir(folder) as entries:
-        return all(entry.name.startswith((PROBE_PREFIX, ID_FILE)) for entry in entries)
+        return all(entry.name.startswith((PROBE_PREFIX, ID_FILE, CLUSTER_FILE)) for entry in entries)
 
 
 def _create(name: str, folder: int, text: str = "") -> None:
@@ -232,7 +236,7 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False, with_
                 problem, owner = _try_root(real, folder, markers, with_trash=with_trash)
             elif closely:
                 os.fstatvfs(folder)
-                problem = problem_with(real)
+                problem = problem_with(real) or markers.rival(real)
             elif markers.is_marked(real, folder) and owner is not None:
                 return before
             if problem:

@@ -7,6 +7,7 @@ folder's owner, who may have run the worker before.
 """
 
 import os
+import time
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -14,16 +15,28 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, store_mark
-from garbagetruck.base.privileged import is_root, open_plain, pinned
+from garbagetruck.base.mounts import Mount, mount_id, mounts_at
+from garbagetruck.base.privileged import is_root, open_mark, pinned
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import NOT_OURS
-from garbagetruck.cluster.handlers.file.markers import conflict, hosts_above, markers_above, marks_below
+from garbagetruck.cluster.handlers.file.markers import (
+    TOUCHED_S_MAX,
+    cluster_at,
+    conflict,
+    hosts_above,
+    leave_root,
+    markers_above,
+    marks_below,
+    other_cluster,
+    show_cluster,
+)
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
 from garbagetruck.cluster.handlers.file.roots import Markers, mount_points, problem_with
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.walk import closing, path_of
 
 _FILE_BYTES_MAX = 256
+_POLL_S = 0.2
 
 
 class HostRoot(Markers):
@@ -37,6 +50,8 @@ class HostRoot(Markers):
         self._handler = handler
         self._owner = -1
         """Of the files that this process creates there."""
+        self._mount: Mount | None = None
+        """If the root is a mount point, as under a unit. The mount follows its folder when that is moved away."""
 
     def open(self) -> None:
         """Check the folder, and read or draw its host id."""
@@ -59,6 +74,7 @@ class HostRoot(Markers):
         if mark := next(marks, None):
             raise HostError(conflict(self.real, mark))
         self.host = ensure_host_id(self.real)
+        self._mount = mounts_at(self.real).get(mount_id(Path(self.real)))
 
     def claim(self) -> None:
         """Bind the root to the handler. Call it once the cluster knows the handler, so that no typo is stored.
@@ -92,7 +108,7 @@ class HostRoot(Markers):
 
     def _read(self, folder: Path, name: str) -> str:
         try:
-            with closing(open_plain(folder / name, os.O_RDONLY, self.owners)) as file:
+            with closing(open_mark(folder / name, os.O_RDONLY, self.owners)) as file:
                 return os.read(file, _FILE_BYTES_MAX).decode(errors="replace").strip()
         except FileNotFoundError:
             return ""
@@ -104,8 +120,37 @@ class HostRoot(Markers):
         with suppress(OSError), pinned(self.real) as folder:
             (folder / TRASH).mkdir(0o700)
 
+    def enter(self, cluster_id: str) -> None:
+        """Begin to work for a cluster. It first outwaits the last touch of a worker that was killed."""
+        until_s = time.monotonic() + TOUCHED_S_MAX
+        while self._rival_of(cluster_id) and time.monotonic() < until_s:
+            time.sleep(_POLL_S)
+        self.stay(cluster_id)
+
+    def stay(self, cluster_id: str) -> None:
+        """Show that this cluster cleans here. Raises if a worker of another one does."""
+        if problem := self._rival_of(cluster_id):
+            raise HostError(problem)
+        self.cluster_id = cluster_id
+        with suppress(OSError), pinned(self.real) as folder:
+            show_cluster(folder, cluster_id, self.owners)
+
+    def leave(self) -> None:
+        with suppress(OSError), pinned(self.real) as folder:
+            leave_root(folder, self.cluster_id, self.owners)
+
+    def _rival_of(self, cluster_id: str) -> str | None:
+        """The worker's endpoints may lead to a new cluster by now. Its own former one is no rival."""
+        with suppress(OSError), pinned(self.real) as folder:
+            found, is_running = cluster_at(folder, self.owners)
+            if is_running and found not in ("", cluster_id, self.cluster_id):
+                return other_cluster(self.real, cluster_id, [Path(self.real)], self.owners)
+        return None
+
     def verify(self) -> None:
         """Raise unless the folder at the root's path still has its host id."""
+        if (first := self._mount) and mounts_at(self.real).get(first.id, first).folder != first.folder:
+            raise HostError(f"the folder that is mounted at {self.real} was moved; start the worker again")
         try:
             if host_id(self.real) == self.host:
                 return
@@ -129,6 +174,11 @@ class HostRoot(Markers):
             self.verify()
         except HostError as error:
             return str(error)
+        return None
+
+    @override
+    def rival(self, real: str) -> str | None:
+        """`stay` ends the worker instead."""
         return None
 
     @override

@@ -5,10 +5,13 @@ import time
 
 import pytest
 
+from garbagetruck.base.hosts import HostError
+from garbagetruck.base.roots import CLUSTER_FILE
 from garbagetruck.cluster.handlers.file import Markers
-from garbagetruck.cluster.handlers.file.fence import Fence
 from garbagetruck.cluster.handlers.file.paths import Root
-from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, check_root, examine
+from garbagetruck.cluster.handlers.file.roots import RootState, check_root, examine
+from garbagetruck.cluster.handlers.file.worker_root import HostRoot
+from tests.integration.cleanup.mounting import Mounts
 
 OVERLAPS = [("root", "root"), ("root", "root/a/b"), ("root/a/b", "root")]
 
@@ -16,15 +19,11 @@ OVERLAPS = [("root", "root"), ("root", "root/a/b"), ("root/a/b", "root")]
 def started(root, markers):
     """What a node does when it starts."""
     root.mkdir(parents=True, exist_ok=True)
-    state = examine(RootState(Root("", str(root), str(root))), markers)
-    if not state.problem:
-        Fence(str(root), markers.cluster_id).prepare()
-        examine(state, markers, closely=True)
-    return state
+    return examine(RootState(Root("", str(root), str(root))), markers)
 
 
 def let_a_minute_pass(root):
-    os.utime(root / ID_FILE, (time.time() - 60,) * 2)
+    os.utime(root / CLUSTER_FILE, (time.time() - 60,) * 2)
 
 
 @pytest.mark.parametrize(("first", "second"), OVERLAPS)
@@ -52,14 +51,53 @@ def test_own_cluster_and_neighbours_are_no_conflict(tmp_path):
         assert started(tmp_path / name, Markers(cluster_id=cluster_id)).problem == ""
 
 
-def test_founders_do_not_refuse_each_other_before_the_lock_exists(tmp_path):
-    new, first = RootState(Root("", str(tmp_path), str(tmp_path))), Markers(cluster_id="old")
-    examine(examine(new, first), first, closely=True)
-    assert examine(new, Markers(cluster_id="old")).problem == ""
+@pytest.mark.parametrize(("first", "second"), OVERLAPS)
+@pytest.mark.parametrize("restarts", [True, False])
+def test_i1_only_one_cleans_when_the_first_comes_back(tmp_path, first, second, restarts):
+    old, new = Markers(cluster_id="old"), Markers(cluster_id="new")
+    of_old = started(tmp_path / first, old)
+    let_a_minute_pass(tmp_path / first)
+    of_new = started(tmp_path / second, new)
+
+    of_old = started(tmp_path / first, old) if restarts else examine(of_old, old, closely=True)
+    of_new = examine(of_new, new, closely=True)
+
+    assert sorted("another cluster" in each.problem for each in (of_old, of_new)) == [False, True]
 
 
-def test_clusters_that_share_already_still_restart(tmp_path):
-    started(tmp_path / "root", Markers(tmp_path, cluster_id="old"))
-    Fence(str(tmp_path / "root"), "new").prepare()
-    assert started(tmp_path / "root", Markers(cluster_id="new")).problem == ""
-    assert started(tmp_path / "root", Markers(tmp_path, cluster_id="old")).problem == ""
+def test_file_that_cannot_be_touched_is_replaced(tmp_path, monkeypatch):
+    def of_another_user(*_, **__):
+        raise PermissionError
+
+    state = started(tmp_path, old := Markers(cluster_id="old"))
+    let_a_minute_pass(tmp_path)
+    monkeypatch.setattr(os, "utime", of_another_user)
+    examine(state, old, closely=True)
+    assert "another cluster" in check_root(str(tmp_path), Markers(cluster_id="new"))
+
+
+def test_i1_worker_of_another_cluster_is_refused_until_the_first_leaves(tmp_path):
+    old, new = HostRoot(str(tmp_path), "host"), HostRoot(str(tmp_path), "host")
+    for each in (old, new):
+        each.open()
+    old.enter("old")
+    with pytest.raises(HostError, match="another cluster"):
+        new.stay("new")
+    old.stay("founded-anew")
+    old.leave()
+    new.stay("new")
+
+
+def test_i13_worker_notices_that_its_mounted_root_was_moved(tmp_path):
+    source, root, mounts = tmp_path / "source", tmp_path / "root", Mounts(tmp_path)
+    for each in (source, root):
+        each.mkdir()
+    try:
+        mounts.bind(source, root)
+        (worker := HostRoot(str(root), "host")).open()
+        worker.verify()
+        source.rename(tmp_path / "old")
+        with pytest.raises(HostError, match="was moved"):
+            worker.verify()
+    finally:
+        mounts.take_down()

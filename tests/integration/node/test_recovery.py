@@ -164,6 +164,16 @@ async def test_restored_folder_can_be_restored_again(disaster: Disaster, tmp_pat
 
 
 @pytest.mark.usefixtures("unchanged")
+def test_i9_second_restore_passes_the_configured_incarnation(disaster: Disaster, tmp_path: Path) -> None:
+    first, content = disaster.restore(tmp_path / "first"), disaster.config.read_text()
+    disaster.config.write_text(content.replace("[cluster]", f"[cluster]\nincarnation = {first.incarnation}"))
+    try:
+        assert disaster.restore(tmp_path / "second").incarnation == first.incarnation + 1
+    finally:
+        disaster.config.write_text(content)
+
+
+@pytest.mark.usefixtures("unchanged")
 def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -> None:
     new, empty = tmp_path / "new", tmp_path / "empty"
     empty.mkdir()

@@ -103,7 +103,7 @@ def test_founder_joins_like_any_other_afterwards(folder):
 def test_deleted_machine_is_forgotten(folder):
     init(*FIRST, "--node", "n2")
     shutil.rmtree(folder / "n2")
-    init()
+    assert "n2 has no folder" in init().stderr
     assert (folder / "machines").read_text() == "n1\n"
     assert variables_of(folder / "app.env")["ENDPOINTS"] == "n1:7601"
 
@@ -155,7 +155,6 @@ def test_changed_sources_reach_every_machine(folder):
         assert (folder / host / "api.pem").read_bytes() == (folder / f"tls/api-{host}.pem").read_bytes()
         unit = (folder / host / "garbagetruck.service").read_text()
         assert '\nReadWritePaths="-/srv/uploads" "-/home/a b%%"\n' in unit
-        assert "\nProtectHome=read-only\n" in unit
 
 
 def test_no_edited_file_is_overwritten(folder):
@@ -191,6 +190,41 @@ def test_interrupted_run_is_not_taken_for_an_edit(folder, monkeypatch):
         assert "No space" in init("--node", "n2", exits=1).stderr
     assert init().stderr == ""
     assert variables_of(folder / "n1/app.env")["ENDPOINTS"] == "n1:7601,n2:7601"
+
+
+def test_derived_file_goes_with_its_source(folder):
+    init(*FIRST)
+    (folder / "secrets/password").write_text("old")
+    init()
+    for source in ("secrets/password", "admin.token"):
+        (folder / source).unlink()
+    init()
+    assert not [each for each in ("n1/password", "operator.env") if (folder / each).exists()]
+    (folder / "secrets/password").write_text("new")
+    assert init().stderr == ""
+    assert (folder / "n1/password").read_text() == "new"
+
+
+def test_token_without_a_grant_is_named(folder):
+    init(*FIRST)
+    (folder / "app.token").write_text(grants.new_token())
+    assert "app.token" in init().stderr
+
+
+def test_interrupted_addition_of_scratch_is_completed(folder):
+    init(*FIRST)
+    before = (folder / "cluster.toml").read_text()
+    init("--scratch", "/srv/scratch")
+    complete = contents(folder)
+    (folder / "cluster.toml").write_text(before)
+    init("--scratch", "/srv/scratch")
+    assert contents(folder) == complete
+
+
+def test_git_takes_no_key(folder):
+    init(*FIRST)
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    assert subprocess.check_output(["git", "status", "--porcelain"]) == b""
 
 
 def test_authority_keys_are_needed_only_for_new_machines(folder):
@@ -258,7 +292,7 @@ def test_variables_prove_their_grants(folder):
 
 def test_roots_may_share_their_last_name(folder):
     init("--node", "n1", "--root", "/a/data", "--root", "/b/data", "--root", "/a//data/")
-    assert settings_of(folder / "n1").handlers["file"].options["roots"] == {"a-data": "/a/data", "b-data": "/b/data"}
+    assert settings_of(folder / "n1").handlers["file"].options["roots"] == {"data-1": "/a/data", "data-2": "/b/data"}
 
 
 @pytest.mark.parametrize(
@@ -271,6 +305,7 @@ def test_roots_may_share_their_last_name(folder):
         *(((*FIRST, "--root", each), "--root") for each in ("uploads", "~/a", "/", "/a/../b", "/a*", "/a\nb", "")),
         ((*FIRST, "--root", "/srv/uploads/a"), "/srv/uploads/a"),
         ((*FIRST, "--root", "/var"), "/var/lib/garbagetruck"),
+        ((*FIRST, "--root", "/var/lib/garbagetruck/files"), "/var/lib/garbagetruck"),
         ((*FIRST, "--scratch", "/srv/uploads"), "--scratch"),
         ((*FIRST, "--scratch", "/srv"), "/srv/uploads"),
         ((*FIRST, "--postgres", "mysql://me:secret@db"), "dsn"),
