@@ -47,6 +47,7 @@ _AUTHORITIES = (issuing.NODE_AUTHORITY, issuing.API_AUTHORITY)
 _RESERVED = re.compile(r"tls|secrets|send|machines|ca|api-ca|.*\.(toml|token|env|json)")
 _ENVIRONMENTS = {"app": "", "worker": "", SCRATCH: SCRATCH}
 """The grants whose variables each machine gets, with their namespaces."""
+_VARIABLES = re.compile(r"(.*/)?(operator|app|worker|scratch)\.env")
 _REMAKE = "delete it to have it made again"
 _NODE_HEADER = "# Made by `garbagetruck init` from cluster.toml. To change all nodes, edit that file.\n\n"
 
@@ -269,6 +270,9 @@ class Folder:
     def write(self) -> None:
         derived = dict(self._derived())
         present = {name: self._bytes(name) for name in (*derived, *self._digests) if self._has(name)}
+        for name in (each for each in present if each not in derived and _VARIABLES.fullmatch(each)):
+            derived[name] = present[name]  # it may hold the last copy of its token
+            self.warnings.append(f"{self.path / name} stays as it is, because its token's file is gone")
         outdated = [name for name, content in present.items() if content != derived.get(name)]
         if keys := [name for name in outdated if name.endswith(("/node.key", "/api.key"))]:
             raise SetupError(f"{self.path / keys[0]} is not the key in {self.path / 'tls'}; delete it to get that one")

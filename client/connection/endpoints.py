@@ -194,6 +194,11 @@ class Endpoints:
     def connected(self) -> list[Endpoint]:
         return [each for each in self._endpoints if each.is_connected()]
 
+    @property
+    def is_well(self) -> bool:
+        """Whether the current node is connected, and has not failed lately."""
+        return self.current.is_connected() and not self._failed_within(self.current.address, AVOID_NS)
+
     def find(self, address: str) -> Endpoint | None:
         return next((each for each in self._endpoints if each.address == address), None)
 

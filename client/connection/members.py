@@ -22,13 +22,16 @@ from garbagetruck.v1.cluster_pb2 import MEMBER_ROLE_VOTER, ListMembersRequest, L
 from garbagetruck.v1.header_pb2 import READ_CONSISTENCY_STALE
 
 TICK_S = 1.0
-GROWING_S = 2.0
+GROWING_S = 1.5
+"""Counted from an answer, so the reading comes at every second tick."""
 GROWN_S = 60.0
 GROWN_VOTERS_MIN = 3
 """The members are read often until the cluster has so many voters. Only then can it go on without one of them."""
 ASK_S_MAX = 30.0
 REFUSED_S = 10.0
 """The pause after a learned address has refused this client, or has answered for another cluster."""
+CALM_S = 60.0
+"""After a fork had to wait for an attempt to connect, clients make none without need for so long."""
 
 
 class Known(NamedTuple):
@@ -92,6 +95,8 @@ class Members:
             await asyncio.sleep(TICK_S)
 
     def _probe_unconnected(self) -> None:
+        if monotonic_s() < PROCESS.fork_waited_s + CALM_S and self._endpoints.is_well:
+            return
         for address in self.known.addresses:
             found = self._endpoints.find(address)
             if not found or (address in self._endpoints.learned and not found.is_connected()):

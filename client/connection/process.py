@@ -47,6 +47,7 @@ GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
 CONNECT_S_MAX = 6.0
 """gRPC's threads run on until an attempt to connect has timed out, and a child of that time could not use gRPC."""
+NOTICED_WAIT_S = 0.5
 EXITS_S_MAX = 6.0
 """A little more than a release takes during an outage."""
 POLL_S = 0.005
@@ -162,6 +163,8 @@ class _Process:
         """The exits of blocks that were sent, and have not ended."""
         self.connects_until_s = 0.0
         """Until when a client that has closed may still be connecting."""
+        self.fork_waited_s = float("-inf")
+        """When a fork last had to wait long for that."""
         self.pid = os.getpid()
         self.refusal = ""
         """Why this forked child cannot use gRPC; empty if it can."""
@@ -246,9 +249,11 @@ def _green_library() -> str:
 def let_grpc_stop(within_s: float) -> None:
     if _grpc_is_running():
         gc.collect()  # gRPC stops when its last object is freed, which may be part of a reference cycle
-    until = monotonic_s() + within_s
-    while _grpc_is_running() and monotonic_s() < until:
+    began_s = monotonic_s()
+    while _grpc_is_running() and monotonic_s() < began_s + within_s:
         time.sleep(POLL_S)
+    if min(monotonic_s(), PROCESS.connects_until_s) > began_s + NOTICED_WAIT_S:
+        PROCESS.fork_waited_s = monotonic_s()
 
 
 def _wait_for_grpc_to_stop() -> None:

@@ -176,7 +176,8 @@ async function sightProblem(place, asked) {
 /** Why a cluster that does not know a thing cannot call it permanent; empty if it can. */
 async function clusterProblem({ root, host }, clusterId) {
   const other = host ? await mark(root, CLUSTER_FILE) : "";
-  return !other || other === clusterId ? "" : `${root} is a root of another cluster, '${other}'; connect to that`;
+  const remedy = `connect to that one, or if it is gone for good, delete ${CLUSTER_FILE} there`;
+  return !other || other === clusterId ? "" : `${root} is a root of another cluster, '${other}'; ${remedy}`;
 }
 
 /** The true cause of a refusal, if this user cannot enter a folder on the way. It then sees no root's id. */

@@ -127,6 +127,8 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
             cluster = layout.plan(options, new_cluster_id=new_cluster_id)
             layout.check_ports(cluster)
             with database(options, cluster.folder) as storage:
+                if options.fresh:  # the earlier `up` may have been killed
+                    _leave_roots(cluster.nodes[0])
                 greeting = layout.prepare(cluster, options, storage)
                 supervisor = Supervisor(
                     cluster,

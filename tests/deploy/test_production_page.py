@@ -119,6 +119,9 @@ def test_one_machine_grows_to_three_under_load(site):
             assert "member remove" in site.refusal("sh production/send --join n1.example.com")
             site.follow("Replace a machine", n3="n1")
 
+        shutil.rmtree(site.desk / "production/n3.example.com")
+        assert "keeps its old grants" in site.refusal("sh production/send")
+        site.type("garbagetruck init production --node n3.example.com")
         site.follow("Change something")
         site.follow("Scratch data", part=slice(1))
         back_up(site, *THREE)
@@ -213,5 +216,10 @@ def test_machines_refuse_what_would_split_a_cluster(site):
     assert "# changed" in site.path("n3", "/etc/garbagetruck/grants.toml").read_text()
     shutil.rmtree(site.desk / "production/n2.example.com")
     site.type("sh production/send")
-    shutil.rmtree(site.desk / "production/n1.example.com")
-    assert "n1.example.com has no folder" in site.refusal("sh production/send")
+
+    # A new root goes to the nodes' user once it exists. The bare mount point of an old one does not.
+    site.type("garbagetruck init production --scratch /srv/new")
+    assert "create it" in site.refusal("sh production/send n1.example.com")
+    site.type("sudo mkdir /srv/new && sudo umount --lazy /srv/uploads", "n1")
+    site.refusal("sh production/send n1.example.com")
+    assert [site.path("n1", each).stat().st_uid for each in ("/srv/new", "/srv/uploads")] == [10001, 0]

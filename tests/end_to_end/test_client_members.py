@@ -238,3 +238,27 @@ async def test_child_connects_although_its_parent_tried_a_silent_member(three):
         while not tried.empty():
             tried.get_nowait().close()
     assert program.returncode == 0
+
+
+FORKS_OFTEN = """
+import os, sys, time, garbagetruck
+for _ in range(4):
+    with garbagetruck.connect_sync(sys.argv[1], timeout=10) as truck:
+        truck.acquire("a", holder="tester", ttl=3_600)
+        time.sleep(0.5)
+    if not os.fork():
+        os._exit(0)
+    os.wait()
+"""
+
+
+@pytest.mark.long
+async def test_only_the_first_fork_waits_for_a_silent_member(three):
+    tried = []
+    async with await asyncio.start_server(lambda _, writer: tried.append(writer), "127.0.0.1", 0) as silent:
+        serve(three[0], [three[0], Node(f"127.0.0.1:{silent.sockets[0].getsockname()[1]}")])
+        program = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKS_OFTEN, three[0].address)
+        assert await program.wait() == 0
+        for each in tried:
+            each.close()
+    assert len(tried) == 1

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 
+import psutil
 import pytest
 import tomlkit
 
@@ -99,6 +100,12 @@ def commands(language, cluster, request):
     return [(each, cluster.folder) for each in ([sys.executable, "-c", PYTHON], run, hold)]
 
 
+def has_met(program, address):
+    first = psutil.Process(program.pid)
+    peers = (each.raddr for process in (first, *first.children()) for each in process.net_connections())
+    return any(each and address.endswith(f":{each.port}") for each in peers)
+
+
 async def grow(cluster, truck):
     async def all_vote():
         return all(each.role is MemberRole.VOTER for each in await truck.members())
@@ -121,6 +128,8 @@ async def test_i15_things_in_use_outlive_the_only_given_node(growing, language, 
             things = [(await asyncio.to_thread(each.stdout.readline)).strip() for each in programs]
             assert all(each.startswith(str(growing.files)) for each in things)
             await grow(growing, truck)
+        # That takes up to two seconds, and this growth may be faster.
+        await eventually(lambda: all(has_met(each, places(growing, 2)["api"]) for each in programs), period_s=0.1)
         growing.signal("n1", fault)
 
         (control := growing.files / "control").touch()

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from garbagetruck.base.hosts import HOST_FILE, store_mark
 from garbagetruck.base.privileged import open_plain, pinned
-from garbagetruck.base.roots import CLUSTER_FILE
+from garbagetruck.base.roots import CLUSTER_FILE, DRAWN_NAME
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.walk import closing
@@ -79,8 +79,11 @@ def cluster_at(folder: Path, owners: Collection[int] = ()) -> tuple[str, bool]:
 
 
 def other_cluster(real: str, own: str, folders: Iterable[Path], owners: Collection[int] = ()) -> str | None:
-    """Why the root `real` is refused, if another cluster runs in one of these folders."""
-    for folder in folders:
+    """Why the root `real` is refused, if another cluster runs in one of these folders.
+
+    A cluster may run within another's temporary folder, as in a test. Both then mean its files to go with that folder.
+    """
+    for folder in (each for each in folders if DRAWN_NAME.findall(str(each)) == DRAWN_NAME.findall(real)):
         cluster, is_running = cluster_at(folder, owners)
         if is_running and cluster not in ("", own):
             return (
@@ -92,19 +95,25 @@ def other_cluster(real: str, own: str, folders: Iterable[Path], owners: Collecti
 
 def show_cluster(folder: Path, own: str, owners: Collection[int] = ()) -> None:
     """Show that this cluster runs in a root, as far as the disk allows. Call it unless `other_cluster` refuses."""
+    path = folder / CLUSTER_FILE
     with contextlib.suppress(OSError):
         if cluster_at(folder, owners)[0] == own:
             with contextlib.suppress(PermissionError):  # another user has made it
-                return os.utime(folder / CLUSTER_FILE, follow_symlinks=False)
-        store_mark(folder / CLUSTER_FILE, own, replace=True)
-    return None
+                os.utime(path, follow_symlinks=False)
+                return
+        try:
+            store_mark(path, own, replace=True)
+        except OSError:  # on a full disk, the old file's block may still do
+            with closing(open_plain(path, os.O_WRONLY, owners)) as file:
+                os.ftruncate(file, os.write(file, f"{own}\n".encode()))
 
 
-def leave_root(folder: Path, own: str, owners: Collection[int] = ()) -> None:
-    """Let the next cluster in at once."""
+def leave_root(folder: Path, own: str, owners: Collection[int] = (), *, after_s: float = 0.0) -> None:
+    """Let the next cluster in after this time, unless somebody of this one touches the root meanwhile."""
     with contextlib.suppress(OSError):
-        if cluster_at(folder, owners)[0] == own:
-            os.utime(folder / CLUSTER_FILE, (0, 0), follow_symlinks=False)
+        if cluster_at(folder, owners) == (own, True):
+            touched_s = time.time() - TOUCHED_S_MAX + after_s
+            os.utime(folder / CLUSTER_FILE, (touched_s, touched_s), follow_symlinks=False)
 
 
 def conflict(real: str, mark: Path) -> str:

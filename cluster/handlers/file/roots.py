@@ -112,10 +112,10 @@ class Markers:
         return next((conflict(real, each) for each in below), None)
 
     def rival(self, real: str) -> str | None:
-        """Why the root is refused, if another cluster runs there. Only a newcomer searches below it."""
+        """Why the root is refused, if another cluster runs there. It searches below only if this one does not."""
         if not self.cluster_id:
             return None
-        is_newcomer = cluster_at(Path(real))[0] != self.cluster_id
+        is_newcomer = cluster_at(Path(real)) != (self.cluster_id, True)
         below = (each.parent for each in marks_below(real, mount_points())) if is_newcomer else ()
         return other_cluster(real, self.cluster_id, chain(upwards(real), below))
 

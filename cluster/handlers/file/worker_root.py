@@ -37,6 +37,10 @@ from garbagetruck.cluster.handlers.file.walk import closing, path_of
 
 _FILE_BYTES_MAX = 256
 _POLL_S = 0.2
+LEAVE_S = 2.5
+"""Within this time, another worker of the same cluster touches a root that one has left."""
+RIVALRIES_MAX = 10
+"""For so many checks a worker bears another cluster in its root. That may be the next one at its own endpoints."""
 
 
 class HostRoot(Markers):
@@ -50,6 +54,8 @@ class HostRoot(Markers):
         self._handler = handler
         self._owner = -1
         """Of the files that this process creates there."""
+        self._served: set[str] = set()
+        self._rivalries = 0
         self._mount: Mount | None = None
         """If the root is a mount point, as under a unit. The mount follows its folder when that is moved away."""
 
@@ -121,29 +127,34 @@ class HostRoot(Markers):
             (folder / TRASH).mkdir(0o700)
 
     def enter(self, cluster_id: str) -> None:
-        """Begin to work for a cluster. It first outwaits the last touch of a worker that was killed."""
+        """Begin to work for a cluster. It first outwaits the last touch of another cluster's worker."""
         until_s = time.monotonic() + TOUCHED_S_MAX
-        while self._rival_of(cluster_id) and time.monotonic() < until_s:
+        while problem := self._rival_of(cluster_id):
+            if time.monotonic() > until_s:
+                raise HostError(problem)
             time.sleep(_POLL_S)
         self.stay(cluster_id)
 
     def stay(self, cluster_id: str) -> None:
-        """Show that this cluster cleans here. Raises if a worker of another one does."""
-        if problem := self._rival_of(cluster_id):
+        """Show that this cluster cleans here. Call it every second. Raises if another one keeps doing so."""
+        problem = self._rival_of(cluster_id)
+        self._rivalries = self._rivalries + 1 if problem else 0
+        if problem and self._rivalries > RIVALRIES_MAX:
             raise HostError(problem)
-        self.cluster_id = cluster_id
-        with suppress(OSError), pinned(self.real) as folder:
-            show_cluster(folder, cluster_id, self.owners)
+        if not problem:
+            self.cluster_id = cluster_id
+            self._served.add(cluster_id)
+            with suppress(OSError), pinned(self.real) as folder:
+                show_cluster(folder, cluster_id, self.owners)
 
     def leave(self) -> None:
         with suppress(OSError), pinned(self.real) as folder:
-            leave_root(folder, self.cluster_id, self.owners)
+            leave_root(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
 
     def _rival_of(self, cluster_id: str) -> str | None:
-        """The worker's endpoints may lead to a new cluster by now. Its own former one is no rival."""
+        """The worker's endpoints may lead to a new cluster by now. Its own former ones are no rivals."""
         with suppress(OSError), pinned(self.real) as folder:
-            found, is_running = cluster_at(folder, self.owners)
-            if is_running and found not in ("", cluster_id, self.cluster_id):
+            if cluster_at(folder, self.owners)[0] not in self._served:
                 return other_cluster(self.real, cluster_id, [Path(self.real)], self.owners)
         return None
 

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.roots import CLUSTER_FILE
-from garbagetruck.cluster.handlers.file import Markers
+from garbagetruck.cluster.handlers.file import Markers, worker_root
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.roots import RootState, check_root, examine
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
@@ -62,7 +62,14 @@ def test_i1_only_one_cleans_when_the_first_comes_back(tmp_path, first, second, r
     of_old = started(tmp_path / first, old) if restarts else examine(of_old, old, closely=True)
     of_new = examine(of_new, new, closely=True)
 
-    assert sorted("another cluster" in each.problem for each in (of_old, of_new)) == [False, True]
+    assert ["another cluster" in each.problem for each in (of_old, of_new)] == [True, False]
+
+
+def test_cluster_may_run_in_a_temporary_folder_of_another(tmp_path):
+    started(tmp_path, outer := Markers(cluster_id="old"))
+    assert started(tmp_path / "gt0abcdefghijklm/files", Markers(cluster_id="new")).problem == ""
+    let_a_minute_pass(tmp_path)
+    assert started(tmp_path, outer).problem == ""
 
 
 def test_file_that_cannot_be_touched_is_replaced(tmp_path, monkeypatch):
@@ -76,16 +83,45 @@ def test_file_that_cannot_be_touched_is_replaced(tmp_path, monkeypatch):
     assert "another cluster" in check_root(str(tmp_path), Markers(cluster_id="new"))
 
 
-def test_i1_worker_of_another_cluster_is_refused_until_the_first_leaves(tmp_path):
-    old, new = HostRoot(str(tmp_path), "host"), HostRoot(str(tmp_path), "host")
-    for each in (old, new):
-        each.open()
-    old.enter("old")
+def worker_of(root, cluster_id):
+    (worker := HostRoot(str(root), "host")).open()
+    worker.enter(cluster_id)
+    return worker
+
+
+def test_i1_worker_of_another_cluster_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(worker_root, "TOUCHED_S_MAX", 0)  # it waits no longer
+    _, leaving = worker_of(tmp_path, "old"), worker_of(tmp_path, "old")
+    leaving.leave()
     with pytest.raises(HostError, match="another cluster"):
-        new.stay("new")
-    old.stay("founded-anew")
-    old.leave()
-    new.stay("new")
+        worker_of(tmp_path, "new")
+    let_a_minute_pass(tmp_path)
+    worker_of(tmp_path, "new")
+
+
+def test_late_worker_follows_to_a_new_cluster_or_ends(tmp_path):
+    prompt, late, stranded = (worker_of(tmp_path, "old") for _ in range(3))
+    prompt.stay("new")
+    for _ in range(worker_root.RIVALRIES_MAX):
+        late.stay("old")
+        stranded.stay("old")
+    late.stay("new")
+    with pytest.raises(HostError, match="another cluster"):
+        stranded.stay("old")
+
+
+def test_worker_follows_to_a_new_cluster_on_a_full_disk(tmp_path):
+    (root := tmp_path / "root").mkdir()
+    mounts = Mounts(tmp_path)
+    try:
+        mounts.memory(root, "size=64k")
+        worker = worker_of(root, "the-old-one")
+        with pytest.raises(OSError, match="No space"):
+            (root / "filler").write_bytes(bytes(100_000))
+        worker.stay("new")
+        assert (root / CLUSTER_FILE).read_text() == "new\n"
+    finally:
+        mounts.take_down()
 
 
 def test_i13_worker_notices_that_its_mounted_root_was_moved(tmp_path):

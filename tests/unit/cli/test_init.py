@@ -192,16 +192,16 @@ def test_interrupted_run_is_not_taken_for_an_edit(folder, monkeypatch):
     assert variables_of(folder / "n1/app.env")["ENDPOINTS"] == "n1:7601,n2:7601"
 
 
-def test_derived_file_goes_with_its_source(folder):
+def test_secret_goes_with_its_source_and_a_token_stays(folder):
     init(*FIRST)
     (folder / "secrets/password").write_text("old")
     init()
     for source in ("secrets/password", "admin.token"):
         (folder / source).unlink()
-    init()
-    assert not [each for each in ("n1/password", "operator.env") if (folder / each).exists()]
+    assert "operator.env stays" in init().stderr
+    assert [(folder / each).exists() for each in ("n1/password", "operator.env")] == [False, True]
     (folder / "secrets/password").write_text("new")
-    assert init().stderr == ""
+    assert "edited" not in init().stderr
     assert (folder / "n1/password").read_text() == "new"
 
 
