@@ -9,7 +9,8 @@
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const TICK_MS = 1000;
-const GROWING_MS = 1500; // from an answer, so the reading comes at every second tick // until the cluster has three voters. Only then can it go on without one of them
+// Every second tick, until the cluster has three voters. Only then can it go on without one of them.
+const GROWING_MS = 1500;
 const GROWN_MS = 60_000;
 const GROWN_VOTERS_MIN = 3;
 const ASK_MS_MAX = 10_000;
