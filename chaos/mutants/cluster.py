@@ -73,7 +73,7 @@ def clock_probe_skips_commit_queue(patch: Patch) -> None:
 @mutant(guard="timers: nothing ends before its deadline", breaks="I7", catcher=in_cluster(names="I7"))
 def leases_end_before_their_deadline(patch: Patch) -> None:
     """Leases and sessions are swept 40 ms early."""
-    deadline_of, schedule, schedule_all = State.deadline_of, Timers.schedule, Timers.schedule_all
+    deadline_of, schedule_all = State.deadline_of, Timers.schedule_all
 
     def early(kind: TimerKind) -> int:
         return 40 if kind in (TimerKind.LEASE, TimerKind.SESSION) else 0
@@ -83,8 +83,6 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
         return None if deadline_ms is None else deadline_ms - early(kind)
 
     patch.setattr(State, "deadline_of", early_deadline_of)
-    patch.setattr(Timers, "schedule", lambda self, at_ms, kind, *of: schedule(self, at_ms - early(kind), kind, *of))
-    # A node that restores a snapshot must be equally early, or the mutant itself would make states diverge.
     patch.setattr(
         Timers, "schedule_all", lambda self, at_ms, kind, *of: schedule_all(self, at_ms - early(kind), kind, *of)
     )

@@ -72,7 +72,6 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.tables import weigh
 from garbagetruck.cluster.machine.validation import ERROR_BYTES_MAX
 
 # -- Claims and reports ------------------------------------------------------------------------------------------------
@@ -482,12 +481,12 @@ def _complete(
             kind, resource, detail, token=token, holder=actor, outcome=told, outcomes=of_all, trash_until_ms=until_ms
         )
         tombstone = _tombstone(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
-        weighed, most = weigh(tombstone), state.bounds.tombstones_max
+        most = state.bounds.tombstones_max
         if tombstone.number:
-            state.deletions.keep(tombstone.number, tombstone, most, weighed)
+            state.deletions.keep(tombstone.number, tombstone, most)
         if is_cleaned:
             transitions.remove(state, "cleaned", resource)
-            state.tombstones.keep(resource.key, tombstone, most, weighed)
+            state.tombstones.keep(resource.key, tombstone, most)
             return None
     if steps is None or not later:
         resources.forget(state, resource, sentences.target_kept(), outcomes=outcomes, trash=trash)

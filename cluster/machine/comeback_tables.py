@@ -7,7 +7,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.machine.indexes import Multimap
 from garbagetruck.cluster.machine.model import EndReason, HolderKey, Record, ResourceKey
-from garbagetruck.cluster.machine.tables import DigestSum, Table
+from garbagetruck.cluster.machine.tables import DigestSum, PlainTable, Table
 
 
 class Absence(Record, frozen=True):
@@ -43,7 +43,7 @@ class Admission(Record, frozen=True):
     """The names of the resources into which its receiver has copied the thing."""
 
 
-class AbsenceTable(Table[str, Absence]):
+class AbsenceTable(PlainTable[str, Absence]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Absence, lambda each: each.id)
         self._by_resource: Multimap[ResourceKey, str] = Multimap()
@@ -54,18 +54,30 @@ class AbsenceTable(Table[str, Absence]):
         """The oldest first. Read before anything changes."""
         return map(self.rows.__getitem__, self._by_resource.values(key))
 
+    def oldest(self, key: ResourceKey) -> Absence | None:
+        return None if (first := self._by_resource.first(key)) is None else self.rows[first]
+
     @override
     def put(self, key: str, record: Absence) -> None:
-        self.discard(key)
+        if key in self.rows:
+            self.pop(key)
         self._by_resource.add((record.namespace, record.resource), key)
         if record.session_id and record.may_return:
             self.from_sessions[record.namespace, record.holder] += 1
-        super().put(key, record)
+        PlainTable.put(self, key, record)
 
     @override
     def pop(self, key: str) -> Absence:
-        record = super().pop(key)
+        record = self._remove(key)
         self._by_resource.discard((record.namespace, record.resource), key)
+        return record
+
+    def drop_resource(self, key: ResourceKey) -> None:
+        for each in self._by_resource.pop(key):
+            self._remove(each)
+
+    def _remove(self, key: str) -> Absence:
+        record = PlainTable.pop(self, key)
         if record.session_id and record.may_return:
             _count_down(self.from_sessions, (record.namespace, record.holder))
         return record

@@ -39,7 +39,7 @@ def note_absence(state: State, lease: Lease, reason: EndReason, ended_ms: int, *
     key = (lease.namespace, lease.resource)
     if not state.features.comebacks or key not in state.resources:
         return
-    oldest = next(state.absences.of_resource(key), None)
+    oldest = state.absences.oldest(key)
     if oldest and oldest.ended_ms + state.grace_ms(state.resources[key]) + ABSENT_MS_MAX < state.clock_ms:
         state.absences.pop(oldest.id)
     state.absences.put(lease.id, Absence(lease.id, *key, lease.holder, lease.session_id, ended_ms, reason, may_return))

@@ -4,6 +4,7 @@ An index is derived from the tables. It is in no snapshot and no digest, and is 
 """
 
 import heapq
+import math
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -68,6 +69,15 @@ class Multimap(Generic[K, V]):
         self._rows.pop(key, None)
         return True
 
+    def pop(self, key: K) -> Iterable[V]:
+        """Remove and return all values of a key."""
+        old = self._rows.pop(key, None)
+        return () if old is None else old if isinstance(old, dict) else (old,)
+
+    def first(self, key: K) -> V | None:
+        old = self._rows.get(key)
+        return next(iter(old)) if isinstance(old, dict) else old
+
     def count(self, key: K) -> int:
         old = self._rows.get(key)
         if old is None:
@@ -103,55 +113,65 @@ class SortedSets(Generic[K, S]):
     Many values are removed within seconds. So they are sorted in only when a set is read, or `UNSORTED_MAX` wait.
     """
 
-    __slots__ = ("_sets", "_unsorted", "counts")
+    __slots__ = ("_sets", "_unsorted", "_waiting", "counts")
 
     def __init__(self) -> None:
         self._sets: dict[K, tuple[list[S], list[MutableSequence[S]]]] = {}
         """The lower bound of each block but the first, and the blocks. No block is empty."""
-        self._unsorted: dict[tuple[K, S], bool] = {}
+        self._unsorted: dict[K, set[S]] = defaultdict(set)
+        self._waiting = 0
         self.counts: dict[K, int] = {}
         """The size of each set that is not empty."""
 
     def add(self, key: K, value: S) -> None:
         """Add a value, which must be new."""
         self.counts[key] = self.counts.get(key, 0) + 1
-        self._unsorted[key, value] = True
-        if len(self._unsorted) >= UNSORTED_MAX:
-            self._sort_in()
+        self._unsorted[key].add(value)
+        self._waiting += 1
+        if self._waiting >= UNSORTED_MAX:
+            for each in list(self._unsorted):
+                self._sort_in(each)
 
-    def _sort_in(self) -> None:
-        for key, value in self._unsorted:
-            if (found := self._sets.get(key)) is None:
-                self._sets[key] = ([], [_block([value])])
-                continue
-            bounds, blocks = found
-            if value > blocks[-1][-1]:
-                blocks[place := len(bounds)].append(value)
-            else:
-                insort(blocks[place := bisect_right(bounds, value)], value)
-            if len(block := blocks[place]) > SORTED_BLOCK_MAX:
+    def _sort_in(self, key: K) -> None:
+        if not (values := sorted(self._unsorted.pop(key, ()))):
+            return
+        self._waiting -= len(values)
+        bounds, blocks = self._sets.get(key, ([], []))
+        within = bisect_left(values, blocks[-1][-1]) if blocks else 0
+        for value in values[:within]:
+            insort(block := blocks[place := bisect_right(bounds, value)], value)
+            if len(block) > SORTED_BLOCK_MAX:
                 half = len(block) // 2
                 blocks[place : place + 1] = block[:half], block[half:]
                 bounds.insert(place, block[half])
-        self._unsorted.clear()
+        self._append(key, values[within:])
 
     def extend(self, key: K, values: list[S]) -> None:
         """Bulk `add` of rising values that are above all present ones."""
-        self._sort_in()
-        for start in range(0, len(values), SORTED_BLOCK_MAX):
-            bounds, blocks = self._sets.setdefault(key, ([], []))
+        if values:
+            self._sort_in(key)
+            self._append(key, values)
+            self.counts[key] = self.counts.get(key, 0) + len(values)
+
+    def _append(self, key: K, values: list[S]) -> None:
+        bounds, blocks = self._sets.setdefault(key, ([], []))
+        if room := SORTED_BLOCK_MAX - len(blocks[-1]) if blocks else 0:
+            blocks[-1].extend(values[:room])
+        for start in range(room, len(values), SORTED_BLOCK_MAX):
             if blocks:
                 bounds.append(values[start])
             blocks.append(_block(values[start : start + SORTED_BLOCK_MAX]))
-            self.counts[key] = self.counts.get(key, 0) + len(blocks[-1])
 
     def remove(self, key: K, value: S) -> None:
         """Remove a value, which must be present."""
+        unsorted = self._unsorted[key]
         if left := self.counts[key] - 1:
             self.counts[key] = left
         else:
-            del self.counts[key]
-        if self._unsorted.pop((key, value), False):
+            del self.counts[key], self._unsorted[key]
+        if value in unsorted:
+            unsorted.remove(value)
+            self._waiting -= 1
             return
         bounds, blocks = self._sets[key]
         block = blocks[place := bisect_right(bounds, value)]
@@ -166,8 +186,8 @@ class SortedSets(Generic[K, S]):
 
     def shared(self, key: K, value: S) -> S:
         """The stored object that equals `value`, or else `value`."""
-        if self._unsorted:
-            self._sort_in()
+        if key in self._unsorted:
+            self._sort_in(key)
         if (found := self._sets.get(key)) is None:
             return value
         block = found[1][bisect_right(found[0], value)]
@@ -176,12 +196,12 @@ class SortedSets(Generic[K, S]):
 
     def first(self, key: K) -> S:
         """The lowest value of a set that is not empty."""
-        self._sort_in()
+        self._sort_in(key)
         return self._sets[key][1][0][0]
 
     def after(self, key: K, value: S) -> Iterator[S]:
         """The values above `value`, rising. Read before anything changes."""
-        self._sort_in()
+        self._sort_in(key)
         bounds, blocks = self._sets.get(key, ([], []))
         for block in islice(blocks, bisect_right(bounds, value), None):
             yield from block[bisect_right(block, value) :]
@@ -615,14 +635,17 @@ class Agenda:
         keys = self._keys[lane][moment]
         return moment >> KIND_BITS, _KINDS[moment & KIND_MASK], keys[0] if isinstance(keys, list) else keys
 
-    def pop(self, lane: Lane) -> None:
-        """Remove the lane's earliest entry."""
-        keys = self._keys[lane][self._moments[lane][0]]
+    def pop(self, lane: Lane, until_ms: int) -> Timer | None:
+        """Remove and return the lane's earliest entry, unless it is later than `until_ms`."""
+        moments = self._moments.get(lane)
+        if moments is None or (deadline_ms := (moment := moments[0]) >> KIND_BITS) > until_ms:
+            return None
+        keys = self._keys[lane][moment]
         self._count -= 1
-        if isinstance(keys, list) and len(keys) > 1:
-            heapq.heappop(keys)
-        else:
-            self._forget(lane, heapq.heappop(self._moments[lane]))
+        key = heapq.heappop(keys) if isinstance(keys, list) else keys
+        if key is keys or not keys:
+            self._forget(lane, heapq.heappop(moments))
+        return deadline_ms, _KINDS[moment & KIND_MASK], key
 
     def pop_any(self) -> tuple[Lane, Timer]:
         """Remove the entry that is cheapest to remove. There must be one."""
@@ -670,6 +693,8 @@ class Timers:
         "_front",
         "_fronts",
         "_moved",
+        "_new",
+        "_new_ms",
         "_old",
         "_tidying",
     )
@@ -684,6 +709,10 @@ class Timers:
         """Keys that this tidying has moved already, so that their duplicates can be dropped."""
         self._tidying = False
         self._added = 0
+        self._new: dict[tuple[int, TimerKind, str], list[TimerKey]] = defaultdict(list)
+        """Entries by deadline, kind and namespace. Those of one batch mostly share them, and are pushed together."""
+        self._new_ms = math.inf
+        """The earliest of them."""
         self._front: dict[Lane, int] = {}
         """Each lane's first deadline."""
         self._fronts: list[tuple[int, Lane]] = []
@@ -692,13 +721,14 @@ class Timers:
         """The lanes for which those two may be out of date."""
 
     def __len__(self) -> int:
+        self._push_new()
         return len(self._agenda) + len(self._old)
 
     def schedule(self, deadline_ms: int, kind: TimerKind, key: TimerKey, namespace: str) -> None:
         """Needed when a thing is new, or its deadline moved earlier."""
-        self._agenda.push(lane := self.lane(namespace, key), deadline_ms, kind, key)
-        self._changed.add(lane)
-        self._added += 1
+        self._new[deadline_ms, kind, namespace].append(key)
+        if deadline_ms < self._new_ms:  # noqa: PLR1730 - `min` takes longer
+            self._new_ms = deadline_ms
 
     def schedule_all(self, deadline_ms: int, kind: TimerKind, keys: Sequence[TimerKey], namespace: str) -> None:
         """Bulk `schedule` for one deadline."""
@@ -706,33 +736,44 @@ class Timers:
         self._changed.add(lane)
         self._added += len(keys)
 
+    def _push_new(self) -> None:
+        for (deadline_ms, kind, namespace), keys in self._new.items():
+            self.schedule_all(deadline_ms, kind, keys, namespace)
+        self._new.clear()
+        self._new_ms = math.inf
+
     def lane(self, namespace: str, key: TimerKey) -> Lane:
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
 
     def lanes(self, clock_ms: int) -> set[Lane]:
         """The lanes in which something may be due. Only `next_due` answers alike on every node."""
+        if self._new_ms <= clock_ms:
+            self._push_new()
         fronts = self._first_deadlines()
+        if not fronts or fronts[0][0] > clock_ms:
+            return set()
         return {lane for _, lane in fronts[: bisect_left(fronts, (clock_ms + 1,))]}
 
-    def next_due(self, lane: Lane, clock_ms: int) -> tuple[TimerKind, TimerKey] | None:
-        """The lane's next thing that is due at `clock_ms`, None when there is none.
-
-        Puts entries back whose deadline moved. What is next stays next until it is taken.
-        """
-        while (first := self._first(lane).first(lane)) is not None and first[0] <= clock_ms:
+    def take(self, lane: Lane, clock_ms: int) -> Timer | None:
+        """Remove and return the lane's next thing that is due at `clock_ms`. Puts entries back whose deadline moved."""
+        if self._new_ms <= clock_ms:
+            self._push_new()
+        while first := (self._first(lane) if self._tidying else self._agenda).pop(lane, clock_ms):
+            self._changed.add(lane)
             scheduled_ms, kind, key = first
             deadline_ms = self._deadline_of(kind, key)
             if deadline_ms == scheduled_ms:
-                return kind, key
-            self.take(lane)
+                return first
             if deadline_ms is not None and deadline_ms > scheduled_ms:  # an earlier deadline has its own entry
                 self._agenda.push(lane, deadline_ms, kind, key)
         return None
 
-    def take(self, lane: Lane) -> None:
-        """Remove the entry that `next_due` returned."""
-        self._first(lane).pop(lane)
-        self._changed.add(lane)
+    def next_due(self, lane: Lane, clock_ms: int) -> tuple[TimerKind, TimerKey] | None:
+        """What `take` would return. It stays next until it is taken."""
+        if (due := self.take(lane, clock_ms)) is None:
+            return None
+        self._agenda.push(lane, *due)
+        return due[1:]
 
     def earliest_ms(self) -> int | None:
         """No later than the first stamp at which something is due; None when nothing waits."""
@@ -740,6 +781,8 @@ class Timers:
 
     def tidy(self, living: int) -> None:
         """Drop obsolete entries once they outnumber the `living` things. The work follows recent additions."""
+        if self._new:
+            self._push_new()
         step, self._added = TIDY_STEP + 2 * self._added, 0
         if not self._tidying:
             if len(self._agenda) <= 2 * living + TIDY_MIN:
@@ -758,6 +801,7 @@ class Timers:
 
     def entries(self) -> list[Timer]:
         """All entries, obsolete ones included, in no order."""
+        self._push_new()
         return self._agenda.entries() + self._old.entries()
 
     def _first_deadlines(self) -> list[tuple[int, Lane]]:

@@ -147,6 +147,7 @@ class Machine(Queries):
         # A batch of a format that was used before has nothing in it that a member could not read.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
+        state.digest.keep_up()
         endings, state.endings = tuple(state.endings), []
         return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings, sweep_behind=behind)
 

@@ -47,7 +47,7 @@ from garbagetruck.cluster.machine.model import (
 )
 from garbagetruck.cluster.machine.queries import Holdings, Queries
 from garbagetruck.cluster.machine.state import State, digest_of
-from garbagetruck.cluster.machine.tables import DIGEST_MASK, Table
+from garbagetruck.cluster.machine.tables import DIGEST_MASK, PlainTable
 
 
 class ChunkKind(IntEnum):
@@ -157,6 +157,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
             require_all(rows, count)
             break
         tables.load(kind, rows)
+        state.digest.keep_up()
         count += 1
     else:
         raise Unreadable("a snapshot is cut short")
@@ -410,7 +411,7 @@ class Loader:
         if not rows:
             raise Unreadable(f"a {NAMES[kind]} chunk without rows")
         if kind not in special:
-            assert isinstance(table, Table), "a table of another class has a loader of its own"
+            assert isinstance(table, PlainTable), "a table of another class has a loader of its own"
             for row in rows:
                 table.put(table.key_of(row), row)
             return

@@ -641,8 +641,8 @@ class State:
         for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked, self.readings):
             if beside.rows and key in beside.rows:
                 beside.pop(key)
-        for absence in list(self.absences.of_resource(key)) if self.absences.rows else ():
-            self.absences.pop(absence.id)
+        if self.absences.rows:
+            self.absences.drop_resource(key)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
         self._unready(resource)

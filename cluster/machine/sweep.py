@@ -15,7 +15,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import brakes, cleanups, endings, keeps, leases, resources, sentences
-from garbagetruck.cluster.machine.indexes import Lane, TimerKey, TimerKind
+from garbagetruck.cluster.machine.indexes import Lane, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
     ORPHANED,
@@ -31,6 +31,9 @@ from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.tables import ROW_BYTES, HistoryTable, Table
 
 R = TypeVar("R", bound=Record)
+
+# Python 3.11 takes as long to look up an enum's member as to call a function.
+_LEASE, _CLEANUP_DUE, _EXPIRED = TimerKind.LEASE, TimerKind.CLEANUP_DUE, EndReason.EXPIRED
 
 
 def sweep(state: State) -> bool:
@@ -65,7 +68,7 @@ def sweep(state: State) -> bool:
 
 def _lanes_in_turn(state: State) -> list[Lane]:
     """The lanes that have work. They may outnumber the budget, so the clock chooses which is first."""
-    lanes = {lane for lane in state.timers.lanes(state.clock_ms) if _next_change(state, lane) is not None}
+    lanes = {lane for lane in state.timers.lanes(state.clock_ms) if _has_change(state, lane)}
     lanes.update(state.timers.lane(namespace, "") for namespace in state.draining.ids)
     return sorted(lanes, key=lambda lane: (xxhash.xxh3_64_intdigest(lane[0].encode(), state.clock_ms), lane))
 
@@ -75,16 +78,17 @@ def _sweep_lane(state: State, lane: Lane, budget: int, touched: set[str]) -> tup
     (namespace, of_leases), fell_due = lane, False
     if of_leases:
         budget = _drain_sessions(state, namespace, budget, touched)
-    while budget > 0 and (due := _next_change(state, lane)) is not None:
-        state.timers.take(lane)
+    while budget > 0 and (due := state.timers.take(lane, state.clock_ms)) is not None:
+        _, kind, key = due
+        if kind is _CLEANUP_DUE and _end_retry_wait(state, key):
+            continue
         budget -= 1
-        kind, key = due
         if not isinstance(key, str):
             fell_due |= _advance(state, kind, key)
-        elif kind is TimerKind.LEASE:
+        elif kind is _LEASE:
             lease = state.leases.rows[key]
             touched.add(lease.namespace)
-            leases.end(state, lease, EndReason.EXPIRED, endings.EXPIRED)
+            leases.end(state, lease, _EXPIRED, endings.EXPIRED)
         else:
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
             budget = _drain_sessions(state, namespace, budget, touched)
@@ -93,7 +97,7 @@ def _sweep_lane(state: State, lane: Lane, budget: int, touched: set[str]) -> tup
 
 def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
     """End a grace, a claim, a hold or an embargo. Return whether it was a grace."""
-    if kind is TimerKind.CLEANUP_DUE:
+    if kind is _CLEANUP_DUE:
         resources.fall_due(state, state.resources[key])
         return True
     if kind is TimerKind.CLAIM:
@@ -115,22 +119,25 @@ def blocks_all(state: State) -> bool:
     return not state.features.fair_sweep and behind(state)
 
 
-def _next_change(state: State, lane: Lane) -> tuple[TimerKind, TimerKey] | None:
-    """The lane's next due timer that changes a record.
-
-    The end of a retry's wait changes none, so the cleanup is made ready in passing. A node that loaded a snapshot did
-    that while loading, so neither the budget nor `behind` may depend on it.
-    """
+def _has_change(state: State, lane: Lane) -> bool:
+    """Whether the lane has a due timer that changes a record. That of a cleanup which is made ready is obsolete."""
     while (due := state.timers.next_due(lane, state.clock_ms)) is not None:
-        kind, key = due
-        if isinstance(key, str) or kind is not TimerKind.CLEANUP_DUE:
-            return due
-        resource = state.resources[key]
-        if resource.state is ORPHANED:
-            return due
-        state.timers.take(lane)
-        state.make_ready(resource)
-    return None
+        if due[0] is not _CLEANUP_DUE or not _end_retry_wait(state, due[1]):
+            return True
+    return False
+
+
+def _end_retry_wait(state: State, key: Any) -> bool:
+    """Make a cleanup ready if it only waited for a retry, and return whether it did.
+
+    That changes no record. A node that loaded a snapshot did it while loading, so neither the budget nor `behind` may
+    depend on it.
+    """
+    resource = state.resources[key]
+    if resource.state is ORPHANED:
+        return False
+    state.make_ready(resource)
+    return True
 
 
 def _drain_sessions(state: State, namespace: str, budget: int, touched: set[str]) -> int:

@@ -2,6 +2,9 @@
 
 A table is the truth; an index is derived from tables and is rebuilt from them. Iteration order of a table is the order
 of first insertion, the same on every node and kept by a snapshot.
+
+A change is visible at once, but its encoding, hashing and weighing wait until they are needed, or until many wait. A
+short loop over many rows takes half the time of the same steps between other work. No reader can tell the difference.
 """
 
 import heapq
@@ -10,9 +13,11 @@ import unicodedata
 from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache
-from itertools import accumulate, islice, takewhile
+from itertools import accumulate, chain, islice, repeat, takewhile
+from operator import attrgetter
 from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 import msgspec
@@ -23,7 +28,6 @@ from typing_extensions import override
 
 from garbagetruck.cluster.machine.indexes import HashedNumbers, SortedSets
 from garbagetruck.cluster.machine.model import (
-    ORPHANED,
     Chronicle,
     Event,
     Labels,
@@ -189,6 +193,23 @@ class Numbered(Protocol[K_co]):
         """The (number, item) pairs after `number`, the lowest first."""
 
 
+class View(Protocol):
+    """A table as it was at one moment."""
+
+    def read(self, rows_max: int) -> list[Any]:
+        """The next rows, oldest first; none when all were read."""
+
+
+class CopiedView:
+    """A copy of the references to all rows. A million take some ten milliseconds."""
+
+    def __init__(self, rows: Iterable[object]) -> None:
+        self._rows = deque(rows)
+
+    def read(self, rows_max: int) -> list[Any]:
+        return [self._rows.popleft() for _ in range(min(rows_max, len(self._rows)))]
+
+
 class TableView(Generic[K, Row]):
     """A table as it was at one moment, read in parts and in order of creation while the table changes.
 
@@ -217,8 +238,12 @@ class TableView(Generic[K, Row]):
 
     def keep_gone(self, number: int, row: Row) -> None:
         """The row is about to be removed."""
+        self.keep(number, row)
+        self.note_gone(number)
+
+    def note_gone(self, number: int) -> None:
+        """A row that `keep` got is removed."""
         if self._read < number <= self._last:
-            self._aside.setdefault(number, row)
             heapq.heappush(self._gone, number)
 
     def read(self, rows_max: int) -> list[Row]:
@@ -253,6 +278,10 @@ _encode = msgspec.msgpack.Encoder().encode
 _hash_bytes = xxhash.xxh3_64_intdigest
 
 
+BACKLOG_MAX = 128
+"""After an entry, a table with so many changes catches up."""
+
+
 class DigestSum:
     """Sum of all record hashes modulo 2**64: order-free, so it can follow every change in constant time."""
 
@@ -260,7 +289,7 @@ class DigestSum:
 
     def __init__(self) -> None:
         self.total = 0
-        self.lagging: set[TallyTable[Any, Any] | ResourceTable] = set()
+        self.lagging: set[BaseTable] = set()
         """The tables whose latest changes `total` may lack."""
 
     @property
@@ -268,6 +297,11 @@ class DigestSum:
         while self.lagging:
             self.lagging.pop().catch_up()
         return self.total & DIGEST_MASK
+
+    def keep_up(self) -> None:
+        """Call it after each entry. It bounds the memory of the changes that wait, and the time that `value` takes."""
+        for table in self.lagging:
+            table.keep_up()
 
 
 class BaseTable(ABC):
@@ -288,7 +322,15 @@ class BaseTable(ABC):
         self._view: TableView[Any, Any] | None = None
 
     @abstractmethod
-    def view(self) -> TableView[Any, Any]:
+    def catch_up(self) -> None:
+        """Do the work that waits."""
+
+    @abstractmethod
+    def keep_up(self) -> None:
+        """Catch up if much work waits."""
+
+    @abstractmethod
+    def view(self) -> View:
         """The table as it is now, to be read while it changes."""
 
     def forget_view(self) -> None:
@@ -297,12 +339,13 @@ class BaseTable(ABC):
 
     def _open_view(self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
         assert self._view is None, "one view of a table at a time"
+        self.catch_up()
         self._view = TableView(order, row_of)
         return self._view
 
 
-class Table(BaseTable, Generic[K, R]):
-    """Immutable records by key. Each row has a rising number, after which a list or a view can resume."""
+class PlainTable(BaseTable, Generic[K, R]):
+    """Immutable records by key."""
 
     def __init__(
         self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
@@ -311,8 +354,9 @@ class Table(BaseTable, Generic[K, R]):
         self.key_of = key_of
         self.rows: dict[K, R] = {}
         """For reading only, where a method call would cost too much."""
-        self._order: CreationOrder[K] = CreationOrder()
-        self._numbers: dict[K, int] = {}
+        self._added: list[R] = []
+        self._removed: list[R] = []
+        """What the digest still lacks, and what it still has."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -336,70 +380,118 @@ class Table(BaseTable, Generic[K, R]):
         return iter(self.rows.items())
 
     def put(self, key: K, record: R) -> None:
-        old, change = self.rows.get(key), self._hash(record)
-        if old is None:
-            self._order.append(self._number(key, record), key)
-        else:
-            change -= self._hash(old)
-            if self._view is not None:
-                self._view.keep(self._number(key, old), old)
-        self._digest.total += change
+        if key in self.rows:
+            self._removed.append(self.rows[key])
         self.rows[key] = record
+        self._added.append(record)
+        self._digest.lagging.add(self)
 
     def pop(self, key: K) -> R:
-        record = self.rows.pop(key)
-        number = self._numbers.pop(key, 0) or self._number(key, record)
-        if self._view is not None:
-            self._view.keep_gone(number, record)
-        self._order.remove(number)
-        self._digest.total -= self._hash(record)
+        self._removed.append(record := self.rows.pop(key))
+        self._digest.lagging.add(self)
         return record
 
     def discard(self, key: K) -> R | None:
         return self.pop(key) if key in self.rows else None
 
+    def every(self, step: int, start: int) -> Iterator[K]:
+        """Every `step`-th key from position `start`, which is below `step`. Read before anything changes."""
+        return islice(self.rows, start, None, step)
+
+    @override
+    def catch_up(self) -> None:
+        self._digest.total += self._hashes(self._added) - self._hashes(self._removed)
+        self._added, self._removed = [], []
+
+    @override
+    def keep_up(self) -> None:
+        if len(self._added) + len(self._removed) >= BACKLOG_MAX:
+            self.catch_up()
+
+    @override
+    def view(self) -> View:
+        return CopiedView(self.rows.values())
+
+    def _hashes(self, records: Sequence[R]) -> int:
+        """Their part in the digest."""
+        rows = [each.written() for each in records] if records and records[0].FIELDS_ALWAYS else records
+        return _sum_of_hashes(map(_encode, rows), self._salt)
+
+
+def _sum_of_hashes(rows: Iterable[bytes], salt: int) -> int:
+    return sum(map(_hash_bytes, rows, repeat(salt)))
+
+
+class Table(PlainTable[K, R]):
+    """Each row also has a rising number, after which a list or a view can resume."""
+
+    def __init__(
+        self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
+    ) -> None:
+        super().__init__(digest, number, row_type, key_of, salt=salt)
+        self._order: CreationOrder[K] = CreationOrder()
+        self._numbers: dict[K, int] = {}
+
+    @override
+    def put(self, key: K, record: R) -> None:
+        old = self.rows.get(key)
+        if old is None:
+            self._order.append(self._number(key, record), key)
+        elif self._view is not None:
+            self._view.keep(self._number(key, old), old)
+        PlainTable.put(self, key, record)
+
+    @override
+    def pop(self, key: K) -> R:
+        record = PlainTable.pop(self, key)
+        number = self._numbers.pop(key, 0) or self._number(key, record)
+        if self._view is not None:
+            self._view.keep_gone(number, record)
+        self._order.remove(number)
+        return record
+
     def last(self) -> int:
         """The highest number there ever was, or 0."""
-        return self._order.last()
+        return self._current_order().last()
 
     def after(self, number: int) -> Iterator[tuple[int, K]]:
         """Numbers and keys of what was inserted after `number`, oldest first. Read before anything changes."""
-        return self._order.after(number)
+        return self._current_order().after(number)
 
     def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
         """These numbers, each with its row, which must exist. Read before anything changes."""
         rows = self.rows
-        return ((number, rows[key]) for number, key in self._order.at_each(numbers))
+        return ((number, rows[key]) for number, key in self._current_order().at_each(numbers))
 
+    @override
     def every(self, step: int, start: int) -> Iterator[K]:
-        """Every `step`-th key from position `start`, which is below `step`. Read before anything changes."""
-        return self._order.every(step, start)
+        return self._current_order().every(step, start)
 
     def first(self) -> tuple[K, R] | None:
         """The oldest entry, or None."""
-        first = self._order.first()
+        first = self._order.first() or self._current_order().first()
         return None if first is None else (first[1], self.rows[first[1]])
 
     def keep(self, key: K, record: R, most: int) -> None:
         """Put a record, and drop the oldest rows beyond `most`."""
         self.put(key, record)
-        while len(self.rows) > most and (first := self._order.first()):
-            self.pop(first[1])
+        while len(self.rows) > most and (first := self.first()):
+            self.pop(first[0])
 
     @override
     def view(self) -> TableView[K, R]:
         return self._open_view(self._order, self.rows.__getitem__)
 
+    def _current_order(self) -> CreationOrder[K]:
+        return self._order
+
     def _number(self, key: K, _record: R, /) -> int:
         """The row's number. A new row gets the next one."""
         return self._numbers.setdefault(key, self._order.last() + 1)
 
-    def _hash(self, record: R) -> int:
-        return _hash_bytes(_encode(record.written() if record.FIELDS_ALWAYS else record), self._salt)
 
-
-class TallyTable(Table[K, R]):
-    """Counters, of which one changes with nearly every operation. A row is hashed only when the digest is read."""
+class TallyTable(PlainTable[K, R]):
+    """Counters, of which one changes with nearly every operation. Of a row's changes, only the last is hashed."""
 
     def __init__(self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K]) -> None:
         super().__init__(digest, number, row_type, key_of)
@@ -408,26 +500,23 @@ class TallyTable(Table[K, R]):
 
     @override
     def put(self, key: K, record: R) -> None:
-        old = self.rows.get(key)
-        if old is None:
+        if key in self._counted:
+            self.rows[key] = record
+        else:
             super().put(key, record)
-            return
-        if self._view is not None:
-            self._view.keep(self._numbers[key], old)
-        self._counted.setdefault(key, old)
-        self._digest.lagging.add(self)
-        self.rows[key] = record
+            self._counted[key] = record
 
     @override
     def pop(self, key: K) -> R:
         self.catch_up()
         return super().pop(key)
 
+    @override
     def catch_up(self) -> None:
-        """Bring the digest up to date."""
-        while self._counted:
-            key, old = self._counted.popitem()
-            self._digest.total += self._hash(self.rows[key]) - self._hash(old)
+        self._removed += self._counted.values()
+        self._added += map(self.rows.__getitem__, self._counted)
+        self._counted.clear()
+        super().catch_up()
 
 
 ROW_BYTES = 400
@@ -446,43 +535,56 @@ class HistoryTable(Table[K, R]):
     also has its weight and its hash. They share one integer, which takes 110 bytes less than a tuple.
     """
 
-    size_bytes = 0
+    def __init__(
+        self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
+    ) -> None:
+        super().__init__(digest, number, row_type, key_of, salt=salt)
+        self._size_bytes = 0
+        self._new: list[K] = []
+        """The keys that have no number, weight and hash yet."""
+
+    @property
+    def size_bytes(self) -> int:
+        if self._new:
+            self.catch_up()
+        return self._size_bytes
 
     @override
     def put(self, key: K, record: R) -> None:
-        self.keep(key, record, len(self.rows) + 1)
-
-    @override
-    def keep(self, key: K, record: R, most: int, weighed: tuple[bytes, int] | None = None) -> None:
-        """`weighed`: the result of `weigh`, for a record that goes into two tables."""
-        row, weight = weighed or weigh(record)
-        hashed = _hash_bytes(row, self._salt)
         if key in self.rows:
-            number = self._uncount(key)
-            if self._view is not None:
-                self._view.keep(number, self.rows[key])
+            self._replace(key, record)
         else:
-            self._order.append(number := self._number(key, record), key)
-        self.rows[key] = record
-        self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
-        self.size_bytes += weight
-        self._digest.total += hashed
-        while len(self.rows) > most and (first := self._order.first()):
-            self.pop(first[1])
+            self.rows[key] = record
+            self._new.append(key)
+            self._digest.lagging.add(self)
 
     @override
     def pop(self, key: K) -> R:
+        self.catch_up()
         record, number = self.rows.pop(key), self._uncount(key)
         if self._view is not None:
             self._view.keep_gone(number, record)
         self._order.remove(number)
         return record
 
+    @override
+    def catch_up(self) -> None:
+        if self._new:
+            keys, self._new = self._new, []
+            numbers = self._numbers_for(keys)
+            self._order.extend(numbers, keys)
+            self._count(numbers, keys)
+
+    @override
+    def keep_up(self) -> None:
+        if len(self._new) >= BACKLOG_MAX:
+            self.catch_up()
+
     def shrink(self, bytes_max: int, rows_max: int) -> None:
         """Drop the oldest rows, at most `rows_max`, until the rest weigh no more than `bytes_max`."""
         dropped = 0
-        for number, key in self._order.after(0):
-            if self.size_bytes <= bytes_max or dropped == rows_max:
+        for number, key in self.after(0):
+            if self._size_bytes <= bytes_max or dropped == rows_max:
                 break
             record = self.rows.pop(key)
             self._uncount(key)
@@ -492,34 +594,70 @@ class HistoryTable(Table[K, R]):
         self._order.remove_oldest(dropped)
 
     @override
-    def _number(self, key: K, record: R) -> int:
-        """The number of a new row."""
-        return self._order.last() + 1
+    def _current_order(self) -> CreationOrder[K]:
+        self.catch_up()
+        return self._order
+
+    def _numbers_for(self, keys: Sequence[K]) -> Sequence[int]:
+        first = self._order.last() + 1
+        return range(first, first + len(keys))
+
+    def _replace(self, key: K, record: R) -> None:
+        self.catch_up()
+        number = self._uncount(key)
+        if self._view is not None:
+            self._view.keep(number, self.rows[key])
+        self.rows[key] = record
+        self._count((number,), (key,))
+
+    def _count(self, numbers: Sequence[int], keys: Sequence[K]) -> None:
+        rows, weights = weigh([self.rows[key] for key in keys])
+        hashes = list(map(_hash_bytes, rows, repeat(self._salt)))
+        for key, number, weight, hashed in zip(keys, numbers, weights, hashes, strict=True):
+            self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
+        self._size_bytes += sum(weights)
+        self._digest.total += sum(hashes)
 
     def _uncount(self, key: K) -> int:
         """Take a row out of the size and the digest, and return its number."""
         entry = self._numbers.pop(key)
         self._digest.total -= entry & DIGEST_MASK
         entry >>= HASH_BITS
-        self.size_bytes -= entry & WEIGHT_MASK
+        self._size_bytes -= entry & WEIGHT_MASK
         return entry >> WEIGHT_BITS
 
 
-def weigh(record: Any) -> tuple[bytes, int]:
-    """A record's row, and its weight. FORMAT: weights decide what is evicted, so all nodes must agree on them."""
-    kind: type = type(record)
-    fields = record.written()
-    row = _encode(fields)
-    weight = ROW_BYTES + len(row)
+def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
+    """The rows and weights of records of one type. FORMAT: weights decide what is evicted, so all nodes must agree."""
+    written = [each.written() for each in records]
+    rows = list(map(_encode, written))
+    kind: type = type(records[0]) if records else Record
     if kind is Chronicle:
-        for event in fields[-1]:
-            weight += ITEM_BYTES + _unwritten_bytes(Event, len(event))
-        return row, weight
-    items = len(getattr(record, "labels", ()))
-    if kind is Tombstone:
-        for each in record.steps.cleanups if record.steps else (record.cleanup,):
-            items += len(each.parameters)
-    return row, weight + _unwritten_bytes(kind, len(fields)) + ITEM_BYTES * items
+        more = [_of_events(events) for _, _, events in written]
+    else:
+        items = _items_of_tombstone if kind is Tombstone else _labels
+        more = [
+            _unwritten_bytes(kind, len(fields)) + ITEM_BYTES * items(each)
+            for each, fields in zip(records, written, strict=True)
+        ]
+    return rows, [ROW_BYTES + len(row) + each for row, each in zip(rows, more, strict=True)]
+
+
+def _of_events(events: Sequence[Sequence[object]]) -> int:
+    weight = 0
+    for fields in events:
+        weight += ITEM_BYTES + _unwritten_bytes(Event, len(fields))
+    return weight
+
+
+def _labels(record: Record) -> int:
+    return len(getattr(record, "labels", ()))
+
+
+def _items_of_tombstone(record: Any) -> int:
+    if record.steps is None:
+        return len(record.labels) + len(record.cleanup.parameters)
+    return len(record.labels) + sum(len(each.parameters) for each in record.steps.cleanups)
 
 
 @cache
@@ -528,9 +666,9 @@ def _unwritten_bytes(kind: type[Record], written: int) -> int:
     return sum(len(_encode(each.default)) for each in msgspec.structs.fields(kind)[written : kind.FIELDS_WEIGHED])
 
 
-def sampled_bytes(table: Table[Any, Any]) -> int:
+def sampled_bytes(table: PlainTable[Any, Any]) -> int:
     """An estimate of a table's memory, from evenly spread rows."""
-    sample = [weigh(table.rows[key])[1] for key in table.every(len(table) // SAMPLED_ROWS | 1, 0)]
+    _, sample = weigh([table.rows[key] for key in table.every(len(table) // SAMPLED_ROWS | 1, 0)])
     return len(table) * sum(sample) // max(1, len(sample))
 
 
@@ -543,8 +681,11 @@ class DeletionTable(LargeHistoryTable[int, Tombstone]):
     """Tombstones under their own numbers, which are the same on every node: so a list resumes at any of them."""
 
     @override
-    def _number(self, key: int, record: Tombstone) -> int:
-        return key
+    def _numbers_for(self, keys: Sequence[int]) -> Sequence[int]:
+        return keys
+
+
+_times = attrgetter("token", "ttl_ms", "deadline_ms")
 
 
 class DeadlineTable(Table[K, D]):
@@ -561,13 +702,7 @@ class DeadlineTable(Table[K, D]):
         self.rows.update(zip(keys, rows, strict=True))
         if len(self.rows) != before + len(rows):
             raise ValueError("a lease or session appears twice")
-        salt = self._salt
-        self._digest.total += sum(
-            [_hash_bytes(_encode((row.token, row.ttl_ms, row.deadline_ms)), salt) for row in rows]
-        )
-        self._digest.total += sum(
-            [_hash_bytes(_encode(replace(row, ttl_ms=0, deadline_ms=0).written()), salt) for row in rows]
-        )
+        self._digest.total += self._hashes(rows)
         self._order.extend(tokens, keys)
 
     def prolong(self, changed: dict[K, D]) -> None:
@@ -588,9 +723,9 @@ class DeadlineTable(Table[K, D]):
         return record.token
 
     @override
-    def _hash(self, record: D) -> int:
-        time = _hash_bytes(_encode((record.token, record.ttl_ms, record.deadline_ms)), self._salt)
-        return time + _hash_bytes(_encode(replace(record, ttl_ms=0, deadline_ms=0).written()), self._salt)
+    def _hashes(self, records: Sequence[D]) -> int:
+        rest = [replace(each, ttl_ms=0, deadline_ms=0).written() for each in records]
+        return _sum_of_hashes(map(_encode, chain(map(_times, records), rest)), self._salt)
 
 
 # -- The table of resources --------------------------------------------------------------------------------------------
@@ -642,11 +777,12 @@ class ResourceRows:
     def __init__(self) -> None:
         self._order: CreationOrder[bytes | _RowBlock] = CreationOrder()
 
-    def append(self, number: int, name: str, row: bytes) -> None:
-        self._order.append(number, _packed(name, row))
+    def extend(self, numbers: Sequence[int], names: Iterable[str], rows: Iterable[bytes]) -> None:
+        """Append rows. The numbers must rise."""
+        self._order.extend(numbers, list(map(_packed, names, rows)))
 
-    def extend(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
-        """Bulk `append`. The numbers must rise."""
+    def fill(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
+        """As `extend`, for rows from a snapshot."""
         self._order.extend(numbers, [_RowBlock(numbers, rows)] * len(rows))
 
     def at(self, number: int) -> bytes:
@@ -657,14 +793,16 @@ class ResourceRows:
         """These numbers, each with its row. Read before anything changes."""
         return ((each, _whole(each, kept)) for each, kept in self._order.at_each(numbers))
 
-    def replace(self, number: int, name: str, row: bytes) -> None:
-        """Replace the row under an existing number."""
+    def replace(self, number: int, name: str, row: bytes) -> bytes:
+        """Replace the row under an existing number, and return the old one."""
         if type(old := self._order.replace(number, _packed(name, row))) is _RowBlock:
             self._leave(old)
+        return _whole(number, old)
 
-    def remove(self, number: int) -> None:
+    def remove(self, number: int) -> bytes:
         if type(old := self._order.remove(number)) is _RowBlock:
             self._leave(old)
+        return _whole(number, old)
 
     def last(self) -> int:
         """The highest number there ever was, or 0."""
@@ -709,19 +847,20 @@ def _whole(number: int, kept: bytes | _RowBlock) -> bytes:
 _DOUBLED_SLASHES = re.compile(r"(?<!:)//+")
 _DOT_SEGMENTS = re.compile(r"(?<![^/])\./")
 _decode = msgspec.msgpack.Decoder(Resource).decode
+_name = attrgetter("name")
 
-ORPHANS_DECODED_MAX = 8_192
-ORPHAN_ROW_BYTES_MAX = 1_024
-"""So many orphans stay decoded, if their rows are no larger than this. At that number, all are written and dropped."""
-UNWRITTEN_MAX = 512
-"""Writing them holds the loop for a few milliseconds."""
+NO_NAMES: Mapping[str, int] = {}
+DECODED_BYTES_MAX = 2 << 20
+"""When the rows of the decoded resources take more, all are dropped. That is some 10,000 of the usual size."""
+UNWRITTEN_MAX = 1_024
+"""After an entry, so many changed resources are written. That holds the loop for a few milliseconds."""
 
 
 class ResourceTable(BaseTable):
     """Resources by (namespace, name). Returned records are immutable, and the caller may keep them.
 
-    Most orphans change several times, and are gone a few seconds later. So the latest ones stay decoded. Once they are
-    due, their rows are written only when rows or the digest are read.
+    Most resources change several times, and are gone a few seconds later. So the latest ones stay decoded, and a state
+    that passes quickly is never written.
     """
 
     VIEW_IS_WRITTEN = True
@@ -736,14 +875,20 @@ class ResourceTable(BaseTable):
         """Hash of a folded name -> the generation of one resource whose name folds to it, and is not folded itself."""
         self._rows = ResourceRows()
         self._length = 0
-        self.size_bytes = 0
+        self._size_bytes = 0
+        self._decoded: dict[ResourceKey, Resource] = {}
+        """The resources that were read or put lately, among them all of `_new` and `_changed`."""
+        self._decoded_bytes = 0
+        self._new: dict[int, Resource] = {}
+        self._changed: dict[int, Resource] = {}
+        self._gone: list[Resource] = []
+        """Those whose stored row is missing, out of date, or left over. `_names` lags with them."""
+
+    @property
+    def size_bytes(self) -> int:
         """An estimate of the table's memory."""
-        self._latest: tuple[ResourceKey, Resource | None, bytes] = (("", ""), None, b"")
-        """What was read or put last, with its stored row: one operation looks at the same resource several times."""
-        self._orphans: dict[ResourceKey, tuple[ResourceKey, Resource, bytes]] = {}
-        """Likewise for the orphans that were put last."""
-        self._unwritten: set[ResourceKey] = set()
-        """Those of them whose stored row is out of date. Empty while there is a view."""
+        self.catch_up()
+        return self._size_bytes
 
     def __len__(self) -> int:
         return self._length
@@ -756,21 +901,26 @@ class ResourceTable(BaseTable):
         return (key for key, _ in self.items())
 
     def get(self, key: ResourceKey) -> Resource | None:
-        if self._latest[0] != key:
-            if orphan := self._orphans.get(key):
-                self._latest = orphan
-            elif (named := self._generations.get(key[0])) and (generation := named.get(key[1])) is not None:
-                row = self._rows.at(generation)
-                self._latest = (key, _decode(row), row)
-            else:
-                self._latest = (key, None, b"")
-        return self._latest[1]
+        return self._decoded.get(key) or self._read(key)
 
     def __getitem__(self, key: ResourceKey) -> Resource:
-        resource = self._latest[1] if self._latest[0] == key else self.get(key)
-        if resource is None:
+        if (resource := self._decoded.get(key) or self._read(key)) is None:
             raise KeyError(key)
         return resource
+
+    def _read(self, key: ResourceKey) -> Resource | None:
+        if key[1] not in (named := self._generations.get(key[0], NO_NAMES)):
+            return None
+        if self._decoded_bytes > DECODED_BYTES_MAX:
+            self._forget_decoded()
+        row = self._rows.at(named[key[1]])
+        self._decoded_bytes += len(row)
+        resource = self._decoded[key] = _decode(row)
+        return resource
+
+    def _forget_decoded(self) -> None:
+        self.catch_up()
+        self._decoded, self._decoded_bytes = {}, 0
 
     def of_generation(self, generation: int) -> Resource:
         """The resource of this generation, which must exist."""
@@ -796,6 +946,7 @@ class ResourceTable(BaseTable):
 
     def with_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
         """The generations whose names begin with `prefix`, in no order; None if there are more than `most`."""
+        self._write_new()
         named = self._generations.get(namespace, {})
         longer = takewhile(lambda name: name.startswith(prefix), self._names.after(namespace, prefix))
         names = [*([prefix] if prefix in named else ()), *islice(longer, most + 1)]
@@ -822,57 +973,68 @@ class ResourceTable(BaseTable):
         return (((each.namespace, each.name), each) for _, each in self.after(0))
 
     def put(self, key: ResourceKey, resource: Resource) -> None:
-        if self.get(key) is None:
-            self._add(key, resource)
-        elif resource.leases or self._view is not None or len(self._latest[2]) > ORPHAN_ROW_BYTES_MAX:
-            if self._orphans.pop(key, None):
-                self._unwritten.discard(key)
-            self._write(key, resource, self._latest[2])
+        """Add a resource, or replace it by a later revision of the same generation."""
+        generation = resource.generation
+        if key in self._decoded or self._read(key):
+            (self._new if generation in self._new else self._changed)[generation] = resource
         else:
-            row = self._latest[2]
-            if resource.state is ORPHANED:  # the digest will be read during its grace
-                row = self._write(key, resource, row)
-            else:
-                self._unwritten.add(key)
-                self._digest.lagging.add(self)
-            self._latest = self._orphans[key] = (key, resource, row)
-            if len(self._orphans) >= ORPHANS_DECODED_MAX or len(self._unwritten) >= UNWRITTEN_MAX:
-                self.catch_up()
-            if len(self._orphans) >= ORPHANS_DECODED_MAX:
-                self._orphans.clear()
+            namespace, name = key
+            self._generations.setdefault(namespace, {})[name] = generation
+            self._new[generation] = resource
+            self._length += 1
+            if (folded := _folded(name)) != name:
+                self._lookalikes.add(_hash_name(namespace, folded), generation)
+        self._decoded[key] = resource
+        self._digest.lagging.add(self)
 
-    def _add(self, key: ResourceKey, resource: Resource) -> None:
-        (namespace, name), row = key, _encode(resource.written())
-        self._generations.setdefault(namespace, {})[name] = resource.generation
-        self._rows.append(resource.generation, name, row)
-        self._names.add(namespace, name)
-        self._length += 1
-        self.size_bytes += ROW_BYTES + len(row)
-        if (folded := _folded(name)) != name:
-            self._lookalikes.add(_hash_name(namespace, folded), resource.generation)
-        self._digest.total += _hash_bytes(row, self._salt)
-        self._latest = (key, resource, row)
-
-    def _write(self, key: ResourceKey, resource: Resource, old: bytes) -> bytes:
-        """Replace the stored row `old`, and return the new one."""
-        row = _encode(resource.written())
-        if self._view is not None:
-            self._view.keep(resource.generation, msgspec.Raw(old))
-        self._rows.replace(resource.generation, resource.name, row)
-        self.size_bytes += len(row) - len(old)
-        self._digest.total += _hash_bytes(row, self._salt) - _hash_bytes(old, self._salt)
-        self._latest = (key, resource, row)
-        return row
-
+    @override
     def catch_up(self) -> None:
-        """Bring the rows and the digest up to date."""
-        while self._unwritten:
-            key, resource, old = self._orphans[self._unwritten.pop()]
-            self._orphans[key] = (key, resource, self._write(key, resource, old))
+        self._write_new()
+        if self._changed:
+            changed, self._changed = self._changed, {}
+            rows = [_encode(each.written()) for each in changed.values()]
+            self._count(changed, list(map(self._rows.replace, changed, map(_name, changed.values()), rows)), rows)
+
+    @override
+    def keep_up(self) -> None:
+        if len(self._changed) >= UNWRITTEN_MAX:
+            self.catch_up()
+        elif len(self._new) + len(self._gone) >= BACKLOG_MAX:
+            self._write_new()
+        if self._decoded_bytes > DECODED_BYTES_MAX:
+            self._forget_decoded()
+
+    def _write_new(self) -> None:
+        """Remove the rows that are left over first: a new resource may have the name of one."""
+        if self._gone:
+            gone, self._gone = self._gone, []
+            numbers = [each.generation for each in gone]
+            self._count(numbers, list(map(self._rows.remove, numbers)), [])
+            for each in gone:
+                self._names.remove(each.namespace, each.name)
+                if self._view is not None:
+                    self._view.note_gone(each.generation)
+        if self._new:
+            new, self._new = self._new, {}
+            rows = [_encode(each.written()) for each in new.values()]
+            self._rows.extend(list(new), map(_name, new.values()), rows)
+            self._count((), [], rows)
+            for each in new.values():
+                self._names.add(each.namespace, each.name)
+
+    def _count(self, numbers: Iterable[int], old: Sequence[bytes], new: Sequence[bytes]) -> None:
+        """The rows `old` of these generations are not stored any more, and the rows `new` are."""
+        if self._view is not None:
+            for number, row in zip(numbers, old, strict=True):
+                self._view.keep(number, msgspec.Raw(row))
+        growth = sum(map(len, new)) - sum(map(len, old))
+        self._decoded_bytes += growth
+        self._size_bytes += growth + ROW_BYTES * (len(new) - len(old))
+        self._digest.total += _sum_of_hashes(new, self._salt) - _sum_of_hashes(old, self._salt)
 
     def fill(self, keys: Sequence[ResourceKey], generations: Sequence[int], rows: Sequence[bytes]) -> None:
         """Bulk `put` of encoded resources, in order of generations. Raises ValueError for a duplicate."""
-        table, salt = self._generations, self._salt
+        table = self._generations
         filled = [table.setdefault(namespace, {}) for namespace in {namespace for namespace, _ in keys}]
         before = sum(map(len, filled))
         for (namespace, name), generation in zip(keys, generations, strict=True):
@@ -881,11 +1043,10 @@ class ResourceTable(BaseTable):
                 self._lookalikes.add(_hash_name(namespace, folded), generation)
         if sum(map(len, filled)) != before + len(keys):
             raise ValueError("a resource appears twice")
-        change = sum([_hash_bytes(row, salt) for row in rows])
-        self._digest.total += change
-        self._rows.extend(generations, rows)
+        self._digest.total += _sum_of_hashes(rows, self._salt)
+        self._rows.fill(generations, rows)
         self._length += len(rows)
-        self.size_bytes += ROW_BYTES * len(rows) + sum(map(len, rows))
+        self._size_bytes += ROW_BYTES * len(rows) + sum(map(len, rows))
 
     def settle(self) -> None:
         """Finish filling, before anything is changed."""
@@ -896,27 +1057,22 @@ class ResourceTable(BaseTable):
     def pop(self, key: ResourceKey) -> Resource:
         resource = self[key]
         generation = resource.generation
-        if self._orphans.pop(key, None):
-            self._unwritten.discard(key)
         namespace, name = key
         named = self._generations[namespace]
-        del named[name]
-        self._names.remove(namespace, name)
+        del named[name], self._decoded[key]
         if (folded := _folded(name)) != name and self._lookalikes.get(_hash_name(namespace, folded)) == generation:
             self._lookalikes.remove(_hash_name(namespace, folded))
         if not named:
             del self._generations[namespace]
-        row, self._latest = self._latest[2], (key, None, b"")
-        if self._view is not None:
-            self._view.keep_gone(generation, msgspec.Raw(row))
-        self._rows.remove(generation)
+        if not self._new.pop(generation, None):
+            self._changed.pop(generation, None)
+            self._gone.append(resource)
+            self._digest.lagging.add(self)
         self._length -= 1
-        self.size_bytes -= ROW_BYTES + len(row)
-        self._digest.total -= _hash_bytes(row, self._salt)
         return resource
 
     def last(self) -> int:
-        """The highest generation there ever was, or 0."""
+        """The highest generation that was ever written, or 0."""
         return self._rows.last()
 
     def after(self, generation: int) -> Iterator[tuple[int, Resource]]:
@@ -926,7 +1082,6 @@ class ResourceTable(BaseTable):
 
     @override
     def view(self) -> TableView[bytes, msgspec.Raw]:
-        self.catch_up()
         return self._open_view(self._rows, msgspec.Raw)
 
     def _generation(self, key: ResourceKey) -> int | None:
@@ -1101,6 +1256,12 @@ class RequestTable(BaseTable):
             self._first += 1
             if self._first == block.first + BLOCK_ROWS:
                 del self._blocks[0]
+
+    @override
+    def catch_up(self) -> None:
+        """Nothing waits."""
+
+    keep_up = catch_up
 
     @override
     def view(self) -> TableView[int, msgspec.Raw]:

@@ -131,9 +131,10 @@ def test_a_view_does_not_see_a_later_claim() -> None:
     assert [msgspec.msgpack.decode(each, type=Resource) for each in view.read(2)] == [RESOURCE]
 
 
-def test_decoded_orphans_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoded_resources_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whenever they are written or dropped, rows and digest equal those of a table that was just filled."""
-    monkeypatch.setattr(tables, "ORPHANS_DECODED_MAX", 5)
+    monkeypatch.setattr(tables, "DECODED_BYTES_MAX", 1_000)
+    monkeypatch.setattr(tables, "BACKLOG_MAX", 2)
     monkeypatch.setattr(tables, "UNWRITTEN_MAX", 3)
     rng, digest, present = random.Random(seed), DigestSum(), {}
     table, most = ResourceTable(digest, 5), 0
@@ -150,14 +151,15 @@ def test_decoded_orphans_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch)
             leases, error = rng.choice([(), (), (), RESOURCE.leases]), rng.choice(["", "", "", "long" * 600])
             present[key] = replace(present[key], revision=number, state=state, leases=leases, last_error=error)
         table.put(key, present[key])
-        most = max(most, len(table._orphans))
+        digest.keep_up()
+        most = max(most, len(table._decoded))
         if rng.random() < 0.05:
             fresh = ResourceTable(expected := DigestSum(), 5)
             for each in present.values():
                 fresh.put(each.key, each)
             assert (digest.value, table.size_bytes) == (expected.value, fresh.size_bytes)
             assert dict(table.items()) == present
-    assert most == 4
+    assert 4 < most < 15
 
 
 @pytest.mark.parametrize("why", [None, Why(Cause.EXPIRED)])

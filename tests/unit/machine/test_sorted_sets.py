@@ -19,6 +19,6 @@ def test_sets_follow_random_changes(seed: int, reads: float, monkeypatch: pytest
         (sets.remove if pair in present else sets.add)(*pair)
         present ^= {pair}
         assert sets.counts == Counter(key for key, _ in present)
-        assert len(sets._unsorted) < 7
+        assert sum(map(len, sets._unsorted.values())) < 7
         if rng.random() < reads:
             assert [(key, each) for key in "ab" for each in sets.after(key, 0)] == sorted(present)

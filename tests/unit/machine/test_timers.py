@@ -27,7 +27,7 @@ class Truth:
     def taken(self, clock_ms: int) -> list[tuple[int, TimerKind, TimerKey]]:
         found = []
         while (due := self.timers.next_due(ONE_LANE, clock_ms)) is not None:
-            self.timers.take(ONE_LANE)
+            assert self.timers.take(ONE_LANE, clock_ms)[1:] == due
             found.append((self.deadlines.pop(due), *due))
         return found
 
