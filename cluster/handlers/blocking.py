@@ -22,11 +22,11 @@ _Answer = tuple[int, Any, Exception | None]
 CALLS_PER_HOP_MAX = 256
 """A whole batch of cleanups. Calls that share a hop return together, so their reports share one log entry."""
 HOPS_MAX = 4
-STAND_BACK_S = 0.0002
+STAND_BACK_S = 0.0004
 """For each call of a hop, the loop waits up to this long before it does anything else.
 
 Every system call of the hop gives up the interpreter. A busy loop would take it each time, and keep it for
-milliseconds: deleting would then be slowest when most is being leased.
+milliseconds: deleting would then be slowest when most is being leased. A removal takes 0.2 ms on a slow machine.
 """
 CHECK_EVERY_S = 0.1
 CALLS_PER_CHECK_MIN = 10
