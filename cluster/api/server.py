@@ -47,6 +47,7 @@ from garbagetruck.cluster.api import (
 )
 from garbagetruck.cluster.api.call import Backend, Call
 from garbagetruck.cluster.api.parsing import reader
+from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
 from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
@@ -185,6 +186,7 @@ class ApiServer:
         self._renewal_streams: set[Call] = set()
         self._waiting: set[asyncio.Timeout] = set()
         """One for each stream or long poll that waits for its next response. A drain lets them expire."""
+        self._poller = Poller()
         self._draining = False
         self._idle = asyncio.Event()
         self.tls_port = self.certificates_port = 0
@@ -209,7 +211,8 @@ class ApiServer:
             "grpc.max_allowed_incoming_connections": limits.connections_max,
             "grpc.server_handshake_timeout_ms": limits.handshake_ms_max,
         }
-        server = aio.server(handlers=[_Routes(methods, self._handler)], options=list(options.items()))
+        with self._poller.starting():
+            server = aio.server(handlers=[_Routes(methods, self._handler)], options=list(options.items()))
         port = _listen(server, self._address)
         if tokens:
             self.tls_port = _listen(server, tokens, _server_credentials(guard, clients=False))
@@ -221,10 +224,11 @@ class ApiServer:
         return port
 
     async def follow_readiness(self) -> None:
-        """Keep health in step with readiness. Never returns; cancel it."""
+        """Keep health in step with readiness, and the poller with the load. Never returns; cancel it."""
         while True:
             await asyncio.sleep(READINESS_INTERVAL_S)
             await self._update_health()
+            self._poller.adapt()
 
     async def report_lockouts(self) -> None:
         """Tell the cluster when holders cannot connect to this node. Never returns; cancel it."""
@@ -371,6 +375,8 @@ class ApiServer:
         if len(running) >= most:
             raise Overloaded(f"the node serves {most} calls already; ask another one, or later")
         running.add(call)
+        if not streams and len(running) >= CROWD_MIN:
+            self._poller.saw_crowd = True
         return running
 
     def _note_idle(self) -> None:
