@@ -180,7 +180,9 @@ def test_lifecycles_are_compared_with_postgres(environment):
         assert (list(folder.iterdir()), processes_of(folder)) == ([], [])
 
     assert [(row["target"], row["load"], row["operations"] + row["errors"]) for row in rows] == [
-        (target, *load) for target in ("self", "postgres") for load in (("steady", 5), ("full", 100))
+        (target, *load)
+        for target in ("self", "postgres", "postgres-standbys")
+        for load in (("steady", 5), ("full", 100))
     ]
     assert all(0 <= row["late_p50_ms"] <= row["late_p99_ms"] and row["cpu_ms_per_life"] > 0 for row in rows)
 
