@@ -3,7 +3,7 @@
 Must not know: what an open breaker does, which the replicated machine decides.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -51,14 +51,14 @@ class FailureWatch:
     def __init__(self, settings: BreakerSettings, monotonic_ns: Callable[[], int]) -> None:
         self._settings = settings
         self._monotonic_ns = monotonic_ns
-        self._windows: dict[str, _Window] = {}
+        self._windows: dict[str, _Window] = defaultdict(_Window)
         """By handler."""
 
     def count(self, handler: str, report: ReportCleanup) -> None:
         """Count an attempt by its report, unless its failure concerns only its own target."""
         failed = report.result is ReportResult.FAILED or report.last  # only the limit made the last failure final
         if (failed or report.result in _SUCCESSES) and not report.of_target:
-            self._windows.setdefault(handler, _Window()).add(self._monotonic_ns(), failed=failed)
+            self._windows[handler].add(self._monotonic_ns(), failed=failed)
 
     def verdict(self, handler: str) -> str | None:
         """Why the handler's breaker should open, as a clause; None when it should not."""

@@ -17,6 +17,9 @@ from garbagetruck.cluster.machine.outcomes import Outcome
 STAMP_MS_MAX = 1 << 53
 """285,000 years. Below this, no sum of a stamp and a bound exceeds 64 bits."""
 
+TAG_BYTES_MAX = 4
+"""With it, the header of its array may grow."""
+
 A = TypeVar("A")
 
 
@@ -129,6 +132,11 @@ def _format_of(payload: bytes) -> int | None:
 
 def encode_operations(operations: Sequence[Operation]) -> bytes:
     return _encoder.encode(list(map(_written, operations)))
+
+
+def size_bytes_max(operations: Sequence[Operation]) -> int:
+    """No less than `encode_operations` takes, and found far sooner: all fields count, and the longest tag."""
+    return len(_encoder.encode(operations)) + TAG_BYTES_MAX * len(operations)
 
 
 def decode_operations(payload: bytes) -> tuple[ForwardedOperation, ...]:

@@ -41,20 +41,16 @@ class Form:
         """The fields that it does not carry, and the values that they have."""
         self.array = msgspec.defstruct(kind.__name__, map(_declaration, carried), bases=(Entry,), frozen=True, tag=tag)
         """The type that checks and decodes it."""
-        self._carried_of = _picker([names.index(each.name) for each in carried])
-        self._omitted_of = _picker([names.index(name) for name in self.omitted])
-        self._omitted_values = tuple(self.omitted.values())
+        self.carried_of = _picker([names.index(each.name) for each in carried])
+        self.omitted_of = _picker([names.index(name) for name in self.omitted])
+        self.omitted_values = tuple(self.omitted.values())
         order = [*self.array.__struct_fields__, *self.omitted]
         self._in_order = _picker([order.index(name) for name in names])
         self.read: Callable[[Entry], Any] = self._read_with_implied if implied else lambda array: kind(*astuple(array))
         """Makes the operation of a decoded array."""
 
-    def write(self, fields: Values) -> Values | None:
-        """The array for an operation with these fields; None if the form would lose one of them."""
-        return (self.tag, *self._carried_of(fields)) if self._omitted_of(fields) == self._omitted_values else None
-
     def _read_with_implied(self, array: Entry) -> Any:
-        return self.kind(*self._in_order(astuple(array) + self._omitted_values))
+        return self.kind(*self._in_order(astuple(array) + self.omitted_values))
 
 
 def _declaration(field: msgspec.structs.FieldInfo) -> tuple[str, Any] | tuple[str, Any, Any]:
@@ -162,10 +158,11 @@ def of(operation: Operation) -> Form:
 
 
 def write(operation: Operation) -> Values:
+    """Its array, in the first form that loses none of its fields."""
     fields = astuple(operation)
     for form in _OF_KIND[type(operation)]:
-        if array := form.write(fields):
-            return array
+        if form.omitted_of(fields) == form.omitted_values:
+            return (form.tag, *form.carried_of(fields))
     raise AssertionError(f"no form carries {operation!r}")
 
 
@@ -182,4 +179,5 @@ def arrays_of(operations: object) -> Any:
 def shortened(verdict: op.SettleCleanup) -> op.SettleCleanup:
     """A plain retry or discard in its short form. Any other verdict is returned as it is."""
     short = msgspec.structs.replace(verdict, short=True)
-    return short if any(form.write(astuple(short)) for form in _OF_KIND[op.SettleCleanup]) else verdict
+    fits = any(form.omitted_of(astuple(short)) == form.omitted_values for form in _OF_KIND[op.SettleCleanup])
+    return short if fits else verdict

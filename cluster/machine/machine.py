@@ -98,6 +98,8 @@ class Machine(Queries):
     @property
     def level_to_adopt(self) -> int | None:
         """The level that a leader begins with `AdoptLevel` now: the highest that all read, unless it is in use."""
+        if self.level_used >= self.level:
+            return None
         level = min(self.feature_level, self.level)
         return level if level > self.level_used and features.at(level).adoption else None
 

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from operator import attrgetter
 from typing import Generic, NamedTuple, TypeVar
 
 from garbagetruck.base.kinds import LeaseKind
@@ -870,7 +871,7 @@ class Queries:
         return self._state.members.get(member_id)
 
     def members(self) -> tuple[MemberRecord, ...]:
-        return tuple(sorted(self._state.members.values(), key=lambda member: member.id))
+        return tuple(sorted(self._state.members.values(), key=attrgetter("id")))
 
     def estimated_bytes(self) -> int:
         """The memory of the large tables and their indexes, rather too much than too little."""
@@ -941,7 +942,7 @@ class Queries:
         if index + 1 < oldest:
             raise EventsGone(oldest)
         start = index + 1 - oldest
-        return tuple(events[position] for position in range(start, min(start + limit, len(events))))
+        return tuple(map(events.__getitem__, range(start, min(start + limit, len(events)))))
 
 
 def _has_labels(labels: Labels, wanted: Labels) -> bool:

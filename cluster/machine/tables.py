@@ -611,7 +611,8 @@ class HistoryTable(Table[K, R]):
         self._count((number,), (key,))
 
     def _count(self, numbers: Sequence[int], keys: Sequence[K]) -> None:
-        rows, weights = weigh([self.rows[key] for key in keys])
+        records = tuple(map(self.rows.__getitem__, keys))
+        rows, weights = (_weigh_tombstones if self.row_type is Tombstone else weigh)(records)
         hashes = list(map(_hash_bytes, rows, repeat(self._salt)))
         for key, number, weight, hashed in zip(keys, numbers, weights, hashes, strict=True):
             self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
@@ -641,6 +642,10 @@ def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
             for each, fields in zip(records, written, strict=True)
         ]
     return rows, [ROW_BYTES + len(row) + each for row, each in zip(rows, more, strict=True)]
+
+
+_weigh_tombstones = lru_cache(maxsize=1)(weigh)
+"""Two tables get the same ones."""
 
 
 def _of_events(events: Sequence[Sequence[object]]) -> int:

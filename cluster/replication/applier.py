@@ -29,6 +29,7 @@ from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
 
 SLICE_NS_MAX = 10 * NS_PER_MS
 """How long entries are applied before the loop gets a turn. One entry's own time comes on top."""
+_NOTICES = ("on_applied", "on_restored", "on_progress", "on_status")
 
 _log = structlog.get_logger(__name__)
 
@@ -74,7 +75,8 @@ class Applier(LogListener):
         self._machine = machine
         self._monotonic_ns = monotonic_ns
         self._end_node = on_fatal
-        self._listeners: tuple[ApplyListener, ...] = ()
+        self._listeners: dict[str, list[ApplyListener]] = {each: [] for each in _NOTICES}
+        """For each method, those that do something in it."""
         self._backlog: deque[tuple[int, bytes | None, int]] = deque()
         """(index, payload, arrival time). A payload of None only advances the index."""
         self._drain_scheduled = False
@@ -89,7 +91,8 @@ class Applier(LogListener):
 
     def listen(self, *listeners: ApplyListener) -> None:
         """Add listeners, in calling order, before the log starts."""
-        self._listeners += listeners
+        for name, told in self._listeners.items():
+            told += [each for each in listeners if getattr(type(each), name, None) is not getattr(ApplyListener, name)]
 
     @property
     def applied_index(self) -> int:
@@ -136,7 +139,7 @@ class Applier(LogListener):
         self._backlog.clear()  # all of it is in the state
         self._machine.restore(state)
         self._applied_index = index
-        self._notify(lambda listener: listener.on_restored())
+        self._notify("on_restored")
         self._wake(events=True)
 
     @override
@@ -157,7 +160,7 @@ class Applier(LogListener):
         if status.applied_index > last_index:
             self._backlog.append((status.applied_index, None, self._monotonic_ns()))
         self._drain_unless_scheduled()
-        self._notify(lambda listener: listener.on_status(status))
+        self._notify("on_status", status)
 
     @override
     def on_fatal(self, error: BaseException) -> None:
@@ -198,7 +201,7 @@ class Applier(LogListener):
         """Runs after the callers were answered, so that it adds nothing to their latency."""
         self._progress_pending = False
         if not self._dead:
-            self._notify(lambda listener: listener.on_progress())
+            self._notify("on_progress")
 
     def _apply(self, index: int, payload: bytes | None, came_ns: int) -> None:
         assert index >= self._applied_index, "the log never goes back"
@@ -208,7 +211,7 @@ class Applier(LogListener):
             applied = self._apply_or_skip(index, payload)
             self._meter((self._monotonic_ns() - began_ns) / NS_PER_S)
             self._applied_index = index
-            for listener in self._listeners:
+            for listener in self._listeners["on_applied"]:
                 listener.on_applied(applied)
         self._applied_index = index
         if self._leader_known:
@@ -230,10 +233,10 @@ class Applier(LogListener):
         except Exception as error:
             raise EntryNotApplied(index, payload, error) from error
 
-    def _notify(self, what: Callable[[ApplyListener], None]) -> None:
+    def _notify(self, name: str, *arguments: object) -> None:
         try:
-            for listener in self._listeners:
-                what(listener)
+            for listener in self._listeners[name]:
+                getattr(listener, name)(*arguments)
         except Exception as error:  # noqa: BLE001 - as above
             self.on_fatal(error)
 

@@ -16,6 +16,7 @@ Must not know: what operations mean, where callers are, or why the epoch began.
 
 import asyncio
 import itertools
+import math
 import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -37,7 +38,7 @@ from garbagetruck.cluster.errors import (
     StorageLow,
 )
 from garbagetruck.cluster.fatal import OnFatal, or_die
-from garbagetruck.cluster.machine.codec import encode_batch, encode_operations
+from garbagetruck.cluster.machine.codec import encode_batch, encode_operations, size_bytes_max
 from garbagetruck.cluster.machine.comebacks import NO_ROOM
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.operations import (
@@ -77,6 +78,8 @@ SLICE_ITEMS = 256
 GATHER_STEP_S = 0.004
 GATHER_STEPS_MAX = 6
 """An entry costs as much as several calls. So under load the next batch stays open, while each step brings a caller."""
+LATE_S, LATE_STEP_REFUND = 0.0005, 0.5
+"""A step that ends late counts half: the loop is busy then, so the callers would wait anyway."""
 GATHERED_MIN = 8
 SMALL_BATCHES_MAX = 4
 GATHER_TRIAL_BATCHES = 16
@@ -334,10 +337,12 @@ class CommitQueue:
         self._is_resting = False
         self._schedule_pump()
 
-    def _gather(self, steps: int = GATHER_STEPS_MAX, waiting_before: int = -1) -> None:
-        waiting = self._room.operations
-        if steps and (waiting > waiting_before or self._in_flight):
-            self._gathering = asyncio.get_running_loop().call_later(GATHER_STEP_S, self._gather, steps - 1, waiting)
+    def _gather(self, steps: float = GATHER_STEPS_MAX, waiting_before: int = -1, due_s: float = math.inf) -> None:
+        waiting, loop = self._room.operations, asyncio.get_running_loop()
+        now_s = loop.time()
+        steps += LATE_STEP_REFUND * (now_s - due_s > LATE_S)
+        if steps >= 1 and (waiting > waiting_before or self._in_flight):
+            self._gathering = loop.call_later(GATHER_STEP_S, self._gather, steps - 1, waiting, now_s + GATHER_STEP_S)
         else:
             self._stop_gathering()
 
@@ -488,7 +493,7 @@ class WaitingRoom:
 
     def admit(self, operations: tuple[Operation, ...], future: "asyncio.Future[tuple[Outcome, ...]]") -> Submission:
         """Let the operations wait, in one part if they are few. Raises `Overloaded`."""
-        size_bytes, items = len(encode_operations(operations)), _items(operations)
+        size_bytes, items = size_bytes_max(operations), _items(operations)
         large = items > SLICE_ITEMS
         lane: Lane = (getattr(operations[0], "namespace", ""), large)
         reserved = self._bounds.renewals_reserved / (1 if large or lane in self._lanes else 2)

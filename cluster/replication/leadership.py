@@ -429,6 +429,7 @@ PAUSE_MS = 1_000
 """The pause after each proposal."""
 STORIES_MS = 7 * 86_400_000
 """For how long stories are kept, until an operator says otherwise."""
+FLEET = FleetSettings()
 
 _log = structlog.get_logger(__name__)
 
@@ -504,6 +505,6 @@ class LeaderDefaults(ApplyListener):
             wanted.append(AdoptLevel(level))
         if not machine.stories_ms_max:
             wanted.append(BoundStories(self._clock.now_ms(), "", "", STORIES_MS, first=True))
-        if machine.fleet_brake is None and machine.holders >= FleetSettings().holders_min:
-            wanted.append(SetFleetBrake(self._clock.now_ms(), "", "", FleetSettings()))
+        if machine.fleet_brake is None and machine.holders >= FLEET.holders_min:
+            wanted.append(SetFleetBrake(self._clock.now_ms(), "", "", FLEET))
         return [each for each in wanted if machine.not_enabled((each,)) is None]

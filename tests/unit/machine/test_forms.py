@@ -49,8 +49,15 @@ def test_operation_uses_oldest_sufficient_form(operation, tag, level):
     written = codec.encode_operations([operation])
     assert (msgspec.msgpack.decode(written)[0][0], features.level_of(operation)) == (tag, level)
     assert codec.decode_operations(written) == (operation,)
+    assert len(written) <= codec.size_bytes_max([operation])
     batch = codec.encode_batch(Batch(0, 1, 0, "n1", 1, (ACQUIRE, operation)), lowest_format=True)
     assert codec.decode_batch(batch).format == level
+
+
+def test_no_form_outgrows_the_size_that_the_queue_counts():
+    for form in forms.FORMS:
+        assert len(msgspec.msgpack.encode(form.tag)) <= codec.TAG_BYTES_MAX - 2
+        assert not form.kind.__struct_config__.omit_defaults
 
 
 def test_form_rejects_field_of_later_form():

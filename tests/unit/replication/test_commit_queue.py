@@ -1,6 +1,7 @@
 """The commit queue: one batch of everything that waits, stamped once, two in flight, exact about failures."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -160,6 +161,24 @@ async def test_batch_gathers_callers_under_load(rig, monkeypatch) -> None:
     await asyncio.gather(first, submit(rig, *range(6, 261)))
 
     assert [len(each.operations) for each in rig.log.batches() if each.operations][-4:] == [1, 2, 8, 256]
+
+
+@pytest.mark.parametrize(("late_s", "steps"), [(1, 6), (-61, 11)], ids=["on time", "late"])
+async def test_busy_loop_gathers_longer(rig, monkeypatch, late_s, steps) -> None:
+    monkeypatch.setattr(commit_queue, "GATHER_STEP_S", 60)
+    monkeypatch.setattr(commit_queue, "LATE_S", late_s)
+    await rig.lead()
+    with mock.patch.object(loop := asyncio.get_running_loop(), "call_later", wraps=loop.call_later) as call_later:
+        await asyncio.gather(*(submit(rig, -number) for number in range(8)))
+        calls = []
+        while not calls or not calls[0].done():
+            calls.append(submit(rig, 1 + len(calls)))
+            await turns()
+            _, end_step, *arguments = [each.args for each in call_later.call_args_list if each.args[0] == 60][-1]
+            end_step(*arguments)
+            await turns()
+
+    assert len([each for each in rig.log.batches() if each.operations][-1].operations) == steps
 
 
 async def test_a_call_of_many_operations_ends_the_gathering(rig, monkeypatch) -> None:
