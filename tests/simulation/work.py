@@ -22,7 +22,7 @@ import sysconfig
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
 from unittest import mock
@@ -61,6 +61,9 @@ REPEATS, TOGETHER = 16, 64
 WINDOW_S, APART_S = 6, 0.05
 DELAY_MS = (0.2, 0.2)
 HANDLER = "bucket"
+RARE = ("Capture.", "note_digest")
+"""Snapshots, and noted digests. The first of each is over after `WARM_UPS` windows."""
+WARM_UPS = 4
 
 PRODUCT = str(Path(garbagetruck.__file__).parent)
 INLINED = ("<listcomp>", "<setcomp>", "<dictcomp>")
@@ -71,7 +74,7 @@ INLINED = ("<listcomp>", "<setcomp>", "<dictcomp>")
 def is_counted(path):
     if path.startswith(PRODUCT):
         return not path.startswith(f"{PRODUCT}/chaos/")
-    return path == "<string>" or path.startswith(sysconfig.get_path("purelib"))  # the first is of dataclasses
+    return path.startswith(sysconfig.get_path("purelib"))
 
 
 class Work:
@@ -106,7 +109,8 @@ class Work:
 
         def called(frame, event, _):
             code = frame.f_code
-            if not is_counted(code.co_filename):
+            is_generated = code.co_filename == "<string>"  # a method of a dataclass
+            if not is_counted((frame.f_back.f_code if is_generated else code).co_filename):
                 return None
             frame.f_trace_lines, frame.f_trace_opcodes = False, COUNTS_INSTRUCTIONS
             if id(code) not in known:
@@ -234,11 +238,20 @@ class Stage:
                 await operation(self)
                 await asyncio.sleep(APART_S)
 
+        self._catch_up(Work())
         self.work = work = Work()
         with self._counting("turn"), self._counting("deliver"):
             self.run(repeat())
+        self._catch_up(work)
         self.work = None
+        assert not [name for _, _, name in work.counts if name.startswith(RARE)], "they would distort the difference"
         return work.counts
+
+    def _catch_up(self, work):
+        """The work that the tables have put off belongs to the window that caused it."""
+        for host in self.hosts:
+            with work.of(self.roles[host.name]) if host.name in self.roles else nullcontext():
+                host.node.machine.digest()
 
     def _counting(self, method):
         plain = getattr(Process, method)
@@ -301,11 +314,11 @@ def count_row(name):
     ):
         stack.callback(stage.world.close_all)
         stage.start()
+        operation, repeats, things, are_deleted = ROWS.get(name, ROWS["heartbeat"])
+        for _ in range(WARM_UPS):  # it also fills the caches, and lets the batches grow
+            stage.run(operation(stage))
         if name == "idle_second":
             return divided(stage.count(None, 0), WINDOW_S)
-        operation, repeats, things, are_deleted = ROWS[name]
-        for _ in range(2):  # it fills the caches, and lets the batches grow
-            stage.run(operation(stage))
         before, counts = Bucket.deleted, stage.count(operation, repeats)
         assert Bucket.deleted - before == repeats * things * are_deleted, "the window has the whole of each life"
         counts.subtract(stage.count(None, 0))
