@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from garbagetruck.base.durations import format_remaining
 from tests.simulation import work
 
 ROOT = Path(__file__).parents[2]
@@ -67,7 +68,7 @@ def test_counter_sees_one_more_call():
         counting = work.Work()
         with counting.of("leader"):
             for _ in range(times):
-                work.member_settings("n1")
+                format_remaining(1_000)
         return work.figures(counting.counts)
 
     count(1)  # it fills caches
