@@ -1,6 +1,6 @@
 """Runs the image's steps in root folders of their own and without a network.
 
-Debian 12 with its Python 3.11 stands in for the base image. It is kept in the environment; delete it for a newer one.
+Debian 12 with conda-forge's Python stands in for the base image, and is kept in the environment until you delete it.
 """
 
 import json
@@ -17,14 +17,15 @@ import psutil
 import pytest
 
 from tests.architecture.checkout import ROOT, committed_paths
+from tests.deploy.environments import conda_python
 from tests.deploy.files import IMAGE, instructions, run
 from tests.programs import leave_out, program
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_800)]
 
-BASE = Path(sys.prefix) / "bookworm.tar"
-BASE_IMAGE = "python:3.11-slim-bookworm"
+BASE = Path(sys.prefix) / "bookworm-3.12.tar"
+BASE_IMAGE = "python:3.12-slim-bookworm"
 
 
 @pytest.fixture(scope="module")
@@ -34,9 +35,13 @@ def work(tmp_path_factory):
         leave_out("the rights of root")
     folder = tmp_path_factory.mktemp("image")
     if not BASE.exists():
-        run(program("mmdebstrap"), "--variant=apt", "--include=python3-venv,passwd", "bookworm", folder / BASE.name)
+        run(program("mmdebstrap"), "--variant=apt", "--include=passwd", "bookworm", folder / BASE.name)
+        conda_python("3.12", folder / "usr/local", "--relocate-prefix", "/usr/local")
+        run(
+            "tar", "--append", "--file", folder / BASE.name, "--directory", folder, "./usr/local/bin", "./usr/local/lib"
+        )
         shutil.move(folder / BASE.name, BASE)
-    download = "-m pip download --no-deps --python-version 3.11 -r requirements.txt -r deploy/requirements-build.txt"
+    download = "-m pip download --no-deps --python-version 3.12 -r requirements.txt -r deploy/requirements-build.txt"
     run(sys.executable, *download.split(), "setuptools", "wheel", "--dest", folder / "wheels", cwd=ROOT)
     (folder / "context").mkdir()
     run("cp", "--archive", "--parents", *committed_paths(), folder / "context", cwd=ROOT)
