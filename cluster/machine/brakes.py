@@ -23,7 +23,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base import plurals
-from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX
+from garbagetruck.base.kinds import HEARTBEAT, LeaseKind, HEARTBEAT_TTL_MS_MAX
 from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.cluster.machine import departures, kinds, sentences
 from garbagetruck.cluster.machine.model import (
@@ -123,11 +123,11 @@ def _may_lose_holder(state: State, name: str) -> bool:
     return has_expired or state.timers.next_due((name, True), state.clock_ms) is not None
 
 
-def note_expiry(state: State, lease: Lease) -> None:
+def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     """Record that a holder just lost a lease by expiry. `judge` follows at the end of the sweep."""
     namespace_name, holder = lease.namespace, lease.holder
     heard_ms = departures.note_loss(state, lease) if state.features.departures else None
-    if heard_ms is not None and kinds.of(state, lease) is HEARTBEAT:
+    if heard_ms is not None and kind is HEARTBEAT:
         _engage_for_straggler(state, state.namespaces[namespace_name], heard_ms)
     recent = state.expired_holders.setdefault(namespace_name, {})
     recent.pop(holder, None)

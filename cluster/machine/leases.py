@@ -381,13 +381,14 @@ def end(
     """End a lease and detach it from its resource. `ended_ms` -1 means now."""
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
+    kind = lease.kind or kinds.of(state, lease)  # that may ask the resource, which may go with the lease
     close(state, lease, reason, ended_ms=ended_ms, detail=detail)
     resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource)
     if reason in EXPIRY or relied_until_ms:
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
         comebacks.note_absence(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
     if reason in EXPIRY and not brakes.is_timer(state, lease):
-        brakes.note_expiry(state, lease)
+        brakes.note_expiry(state, lease, kind)
 
 
 def close(state: State, lease: Lease, reason: EndReason, *, ended_ms: int = -1, detail: Sentence = NOTHING) -> None:

@@ -66,6 +66,26 @@ def test_kinds_outlast_upgrade_restore_and_end(level):
     check()
 
 
+@pytest.mark.parametrize("level", [6, 7, 8, 9])
+@pytest.mark.parametrize("end", ["expiry", "release", "forget"])
+def test_older_lease_ends_together_with_its_resource(level, end):
+    log = MachineDriver().begin(level=level, brake=BRAKE)
+    leases = [log.lease("a", session=log.session().id), log.lease("b"), log.lease("c", renewed=level > 6)]
+    log.advance(1)
+    log.renew(*(each.id for each in leases))
+    log.upgrade()
+
+    if end == "release":
+        log.release(*(each.id for each in leases))
+    elif end == "forget":
+        log.many(*(log.forgetting(each.resource, force=True) for each in leases))
+    else:
+        log.advance(HOUR_MS)
+
+    assert not integrity.state_of(log.machine).resources
+    assert [kind(log, each) for each in leases] == ["heartbeat"] * 3
+
+
 def test_older_ended_lease_has_only_a_certain_kind():
     log = MachineDriver().begin(level=9)
     leases = [each for each, _ in one_of_each(log)]
