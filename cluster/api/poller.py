@@ -25,7 +25,7 @@ class Poller:
 
     @contextmanager
     def starting(self) -> Iterator[None]:
-        """gRPC starts the thread with its first server or channel."""
+        """The thread starts with the first server or channel of gRPC."""
         before = set(threading.enumerate())
         yield
         with suppress(OSError):

@@ -23,7 +23,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base import plurals
-from garbagetruck.base.kinds import HEARTBEAT, LeaseKind, HEARTBEAT_TTL_MS_MAX
+from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX, LeaseKind
 from garbagetruck.base.roots import TEMPORARY_HOLDER
 from garbagetruck.cluster.machine import departures, kinds, sentences
 from garbagetruck.cluster.machine.model import (
