@@ -72,7 +72,7 @@ class AbsenceTable(PlainTable[str, Absence]):
         self._by_resource.discard((record.namespace, record.resource), key)
         return record
 
-    def drop_resource(self, key: ResourceKey) -> None:
+    def drop_all_of(self, key: ResourceKey) -> None:
         for each in self._by_resource.pop(key):
             self._remove(each)
 

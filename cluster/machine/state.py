@@ -642,7 +642,7 @@ class State:
             if beside.rows and key in beside.rows:
                 beside.pop(key)
         if self.absences.rows:
-            self.absences.drop_resource(key)
+            self.absences.drop_all_of(key)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
         self._unready(resource)
