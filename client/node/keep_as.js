@@ -9,7 +9,7 @@
 // program that writes to the temporary name would then change the kept file.
 "use strict";
 
-const { createReadStream, createWriteStream } = require("node:fs");
+const { createReadStream, createWriteStream, lstatSync, readlinkSync } = require("node:fs");
 const fs = require("node:fs/promises");
 const path = require("node:path");
 const { pipeline } = require("node:stream/promises");
@@ -56,7 +56,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   await checkDestination(source, destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
-  await refuseIfBeingWritten(source);
+  await checkWhole(source, isFolder);
   if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const problem = await places.sightProblem(kept, place);
@@ -76,13 +76,32 @@ async function checkDestination(source, destination, isFolder) {
   if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
 }
 
-/** The result would lack what a stream has not written yet. Only Linux tells, by the mode of a descriptor's link. */
-async function refuseIfBeingWritten(file) {
-  const real = await fs.realpath(file);
+/** A file at or below this path that this process has open for writing. Only Linux tells, by a link's mode. */
+async function fileBeingWritten(thing) {
+  const real = await fs.realpath(thing).catch(() => thing);
   for (const each of await fs.readdir(DESCRIPTORS).catch(() => [])) {
-    const link = `${DESCRIPTORS}/${each}`;
-    const found = (await fs.readlink(link).catch(() => {})) === real && (await fs.lstat(link).catch(() => {}));
-    if (found?.mode & OWNER_WRITES) throw invalid("keepAs", `${file} is still open for writing; close it first`);
+    try {
+      const [link, file] = [`${DESCRIPTORS}/${each}`, readlinkSync(`${DESCRIPTORS}/${each}`)]; // no disk is asked
+      if (`${file}/`.startsWith(`${real}/`) && lstatSync(link).mode & OWNER_WRITES && (await fs.lstat(file))) return file;
+    } catch {} // it was closed or removed
+  }
+}
+
+/** Refuse a result that would lack what a stream has not written yet, or what only a link brings in. */
+async function checkWhole(source, isFolder) {
+  const file = await fileBeingWritten(source);
+  if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
+  for (const folders = isFolder ? ["."] : []; folders.length; ) {
+    const folder = folders.pop();
+    for (const each of await fs.readdir(path.join(source, folder), { withFileTypes: true }).catch(() => [])) {
+      const link = path.join(source, folder, each.name);
+      if (each.isDirectory()) folders.push(path.join(folder, each.name));
+      const text = each.isSymbolicLink() ? await fs.readlink(link).catch(() => "") : "";
+      const end = path.isAbsolute(text) ? text : path.join(folder, text);
+      if (!/^(\/|\.\.\/)/.test(end) || !places.DRAWN_NAME.test(end)) continue;
+      const remedy = "copy that into the folder, or make a link within the folder relative";
+      throw invalid("keepAs", `${link} is a link to ${end}, which is named as a temporary thing; ${remedy}`);
+    }
   }
 }
 
@@ -183,4 +202,4 @@ async function rename(block, result, place, renamedTo) {
   for (const each of folders) await sync(each).catch(ignoring(...NOT_ALLOWED)); // it may allow writing, but not reading
 }
 
-module.exports = { keepAs };
+module.exports = { fileBeingWritten, keepAs };

@@ -12,7 +12,7 @@ const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
-const { keepAs } = require("./keep_as");
+const { fileBeingWritten, keepAs } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, generationOf, letProcessEnd } = require("./leases");
 const { BUCKET_SCHEME, DRAWN_NAME, isInBucket, isMissing, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
@@ -21,6 +21,7 @@ const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
+const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
 const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
 const AFFIX = [
   "a text without slashes; name folders in `dir`",
@@ -235,6 +236,8 @@ class Block {
     this.requireThing("handOver");
     this.#requireCaller("handOver", "no ticket is made");
     this.mayRename = false;
+    const file = !isInBucket(this.place) && (await fileBeingWritten(locationOf(this.place)));
+    if (file) this.leasing.warnOnce(STILL_OPEN, `${file} ${STILL_OPEN}`);
     let ticket;
     try {
       ticket = await this.#makeTicket(request, timeoutMs);

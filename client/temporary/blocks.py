@@ -13,8 +13,8 @@ import os
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -65,11 +65,12 @@ TAKE_BACK_S = 1.0
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own hand_over"
+STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before hand_over"
 NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
-    "The parent's block covers it, so write below that block's path. For blocks of its own, start it outside of any "
-    'block, or with multiprocessing.get_context("spawn")'
+    'Start it with multiprocessing.get_context("spawn"), also for a pool, which may fork at its first job, and while '
+    "another thread is in a block. A forked child can only write below its parent's block, while that is open"
 )
 
 
@@ -118,8 +119,8 @@ class Temporary(ShortTracebacks, ABC):
         self._unawaited: list[str] = []
         """The methods that were called under `async with`, and have not begun."""
         self._running: list[str] = []
-        self._failed: dict[str, object] = {}
-        """The methods whose latest call has failed, each with the task or thread that has seen that."""
+        self._failed: dict[tuple[str, str], object] = {}
+        """The failed calls that were not repeated, by method and destination, with the task or thread that saw it."""
         self._renamed_to: Path | None = None
         self._may_rename = False
         """This block has made the thing, and has neither kept it nor handed it over."""
@@ -194,7 +195,8 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_thing("keep")
         if self._is_part and not self._is_kept:
-            raise invalid("keep", f"{self} is a part of a leased folder; keep that, or use keep_as")
+            with self._noting_failure("keep"):
+                raise invalid("keep", f"{self} is a part of a leased folder; keep that, or use keep_as")
         self._may_rename = False
         return cast("None", self._call("keep", partial(self._keep_and_look, timeout)))
 
@@ -238,6 +240,11 @@ class Temporary(ShortTracebacks, ABC):
         `LeaseLost` if the thing may have been deleted.
         """
         self._require_open("keep_as")
+        with self._noting_failure("keep_as", str(path)):
+            typed = self._destination(path, mode)
+        return cast("None", self._call("keep_as", partial(self._keep_as, typed, mode, timeout), str(path)))
+
+    def _destination(self, path: Location, mode: int | None) -> Path:
         _check_mode(mode)
         typed = places.as_typed(path, "path")
         if places.is_in_bucket(self._entered_place()) or typed.startswith(BUCKET_SCHEME):
@@ -245,7 +252,7 @@ class Temporary(ShortTracebacks, ABC):
             raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
         if os.fsdecode(path).endswith(("/", os.sep)) and not self.path.is_dir() and self._renamed_to is None:
             raise invalid("path", f"{typed}/ names a folder; give the name of the file, too")
-        return cast("None", self._call("keep_as", partial(self._keep_as, Path(typed), mode, timeout)))
+        return Path(typed)
 
     async def _keep_as(self, typed: Path, mode: int | None, timeout: float | None) -> None:
         destination = places.place_of_name(typed)
@@ -304,9 +311,14 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_thing("hand_over")
         self._may_rename = False
-        return cast("str", self._call("hand_over", partial(self._hand_over, milliseconds(ttl, "ttl"), timeout)))
+        with self._noting_failure("hand_over"):
+            ttl_ms = milliseconds(ttl, "ttl")
+        return cast("str", self._call("hand_over", partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
+        if not places.is_in_bucket(self._entered_place()) and (writing := results.descriptors_writing(self.path)):
+            self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
+            results.flush(writing)
         lease = None if self._block is None or self._is_kept else self._block.lease
         asked = self._leasing.ticket_request(
             self._entered_place(), self._ticket, lease.generation if lease else 0, ttl_ms
@@ -397,22 +409,29 @@ class Temporary(ShortTracebacks, ABC):
 
     def _unsettled(self, caller: object) -> str:
         """A method that the ticket has to outlast: it is under way, or has failed where this caller may not see it."""
-        unseen = (method for method, seen_by in self._failed.copy().items() if seen_by is not caller)
+        unseen = (method for (method, _), seen_by in self._failed.copy().items() if seen_by is not caller)
         return next((each for each in (*self._running, *unseen) if each != "end_ticket"), "")
 
-    def _call(self, method: str, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
+    @contextmanager
+    def _noting_failure(self, method: str, destination: str = "") -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self._failed[method, destination] = _caller()
+            raise
+
+    def _call(
+        self, method: str, steps: Callable[[], Coroutine[Any, Any, T]], destination: str = ""
+    ) -> T | Awaitable[T]:
         async def call() -> T:
             self._unawaited.remove(method)
             self._running.append(method)
+            self._failed.pop((method, destination), None)
             try:
-                result = await steps()
-            except BaseException:
-                self._failed[method] = _caller()
-                raise
+                with self._noting_failure(method, destination):
+                    return await steps()
             finally:
                 self._running.remove(method)
-            self._failed.pop(method, None)
-            return result
 
         self._unawaited.append(method)
         return call() if self._is_awaited() else _finish(call())
@@ -635,7 +654,7 @@ class Existing(Temporary):
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
                 if found.doubt:
-                    self._leasing.warn_once(location, found.doubt)
+                    self._leasing.warn_once(found.doubt, f"`use` protects nothing at {location}: {found.doubt}")
                 return found
         raise AssertionError("the last attempt always raises or returns")
 

@@ -49,7 +49,7 @@ class KeepAs:
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
             raise _shared_folder(source)
-        results.refuse_if_being_written(source)
+        await self.on_disk(results.check_whole, source)
         if problem := places.sight_problem(await self.record_keep(), self.destination):
             raise invalid("path", problem)
         if is_alone:

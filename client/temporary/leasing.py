@@ -62,7 +62,7 @@ KEEP_LEVEL = 10
 KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every node; upgrade the cluster"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The cluster answers, so waiting may never end."""
-DOUBTS_REMEMBERED_MAX = 1_024
+WARNINGS_REMEMBERED_MAX = 1_024
 
 logger = logger_of("temporary")
 
@@ -83,7 +83,7 @@ class Leasing:
         """The open blocks. Any thread may change it."""
         self.folders: dict[Hashable, Folder] = {}
         """Any thread may change it."""
-        self._doubts: set[str] = set()
+        self._warned: set[str] = set()
         self._leases = leases
         self._sessions: dict[float, Session] = {}
         self._under_way: dict[Hashable, asyncio.Task[Any]] = {}
@@ -138,10 +138,10 @@ class Leasing:
             self.folders.clear()
         self.folders[key] = folder
 
-    def warn_once(self, location: str, doubt: str) -> None:
-        if doubt not in self._doubts and len(self._doubts) < DOUBTS_REMEMBERED_MAX:
-            self._doubts.add(doubt)
-            logger.warning("`use` protects nothing at %s: %s", location, doubt)
+    def warn_once(self, subject: str, text: str) -> None:
+        if subject not in self._warned and len(self._warned) < WARNINGS_REMEMBERED_MAX:
+            self._warned.add(subject)
+            logger.warning("%s", text)
 
     async def find_owner(
         self, place: Place | None, ticket: str, lease_id: str = "", timeout: float | None = None

@@ -1,25 +1,30 @@
-"""The disk's side of `keep_as`: checks the destination, copies a file, and gives a result its name.
+"""The disk's side of `keep_as`: checks a result and its destination, copies a file, and gives a result its name.
 
 A result gets its name by one rename, after its content is on the disk. It never is a hard link, because a program
 that writes to the temporary name would then change the kept file. The functions block, and raise `OSError`.
 """
 
 import errno
+import gc
+import io
 import os
 import re
 import shutil
 import stat
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
 from garbagetruck.base.files import sync_folder
 from garbagetruck.base.mounts import mount_id
+from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
 
 PERMISSIONS = 0o777
 """What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
+BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 def check_destination(source: Path, destination: Path, *, is_folder: bool) -> None:
@@ -50,13 +55,38 @@ def _taken(destination: Path) -> FileExistsError:
     return FileExistsError(errno.EEXIST, "a folder needs a free name; choose another, or keep files", str(destination))
 
 
-def refuse_if_being_written(file: Path) -> None:
-    """The result would lack what is still in the program's buffers. Only Linux tells."""
-    real = file.resolve()
-    for link in Path("/proc/self/fd").glob("*"):
-        with suppress(OSError):  # the mode of such a link says how its file was opened
-            if link.lstat().st_mode & stat.S_IWUSR and link.readlink() == real:
-                raise invalid("keep_as", f"{file} is still open for writing; close it first")
+def descriptors_writing(thing: Path) -> dict[int, str]:
+    """This process's descriptors that write to a file, or within a folder, with their files. Only Linux tells."""
+    real, found = os.path.realpath(thing), {}
+    with suppress(OSError), os.scandir("/proc/self/fd") as links:
+        for link in links:
+            with suppress(OSError):  # the mode of such a link says how its file was opened
+                file = os.readlink(link)  # noqa: PTH115 - a server has thousands
+                is_within = f"{file}/".startswith(f"{real}/") and os.path.lexists(file)
+                if is_within and link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
+                    found[int(link.name)] = file
+    return found
+
+
+def flush(descriptors: Collection[int]) -> None:
+    """Write what `open` has buffered for these. Python has no list of its open files, except the collector's."""
+    for each in gc.get_objects():
+        if type(each) in BUFFERS:
+            with suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
+                if each.fileno() in descriptors:
+                    each.flush()
+
+
+def check_whole(source: Path) -> None:
+    """Refuse a result that would lack what is still in the program's buffers, or what only a link brings in."""
+    for file in descriptors_writing(source).values():
+        raise invalid("keep_as", f"{file} is still open for writing; close it first")
+    for folder, folders, files in os.walk(source):
+        for link in filter(Path.is_symlink, (Path(folder, name) for name in (*folders, *files))):
+            end = os.path.normpath(link.parent.relative_to(source) / link.readlink())
+            if end.startswith(("/", "../")) and DRAWN_NAME.search(end):
+                remedy = "copy that into the folder, or make a link within the folder relative"
+                raise invalid("keep_as", f"{link} is a link to {end}, which is named as a temporary thing; {remedy}")
 
 
 def copy(source: Path, into: BinaryIO) -> None:

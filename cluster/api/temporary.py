@@ -337,7 +337,7 @@ def _match(call: Call, place: temporary_pb2.Place) -> _Thing:
 def _refuse_drawn_name(call: Call, place: temporary_pb2.Place, names: str) -> None:
     if drawn := DRAWN_NAME.search(names):
         problem = f"{places.location_of(place)} is a temporary thing, or lies in one ({drawn[0]})"
-        remedy = "mount the whole root where the nodes have it"
+        remedy = "mount the whole root where the nodes have it, or give a permanent thing a name without that part"
         raise places.refusal(call, f"{problem}, but this program sees no root above it; {remedy}")
 
 

@@ -670,6 +670,29 @@ async def test_keep_as_copies_what_others_may_need(run, folder):
     assert {each.name: each.read_text() for each in folder.iterdir()} == expected
 
 
+async def test_thing_that_is_not_whole_is_not_kept_or_passed_on_in_silence(run, folder):
+    body = """
+        await tempDir(async (work) => {
+            fs.mkdirSync(`${work}/deep`);
+            const writing = fs.openSync(`${work}/deep/log`, "w");
+            say(await failure(work.keepAs(`${given.folder}/result`)));
+            await tempFile(async (file) => (fs.openSync(file.path, "w"), file.handOver("1s")));
+            fs.closeSync(writing);
+            fs.symlinkSync(`${work}/deep/log`, `${work}/deep/link`);
+            say(await failure(work.keepAs(`${given.folder}/result`)));
+            fs.rmSync(`${work}/deep/link`);
+            fs.symlinkSync("../deep/log", `${work}/deep/link`);
+            await work.keepAs(`${given.folder}/result`);
+        });
+        say(warnings);
+    """
+    written, linked, (warning,) = await run(body, folder=folder)
+    assert "deep/log is still open" in written
+    assert "deep/link is a link to" in linked
+    assert "close it before handOver" in warning
+    assert (folder / "result/deep/link").exists()
+
+
 async def test_keep_as_loses_no_content(run, cluster, folder):
     body = """
         const at = (name) => `${given.folder}/${name}`;

@@ -375,7 +375,7 @@ class Removal:
         _check_stamp(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
-        self._is_file = stat.S_ISREG(status.st_mode)
+        self._is_file = not stat.S_ISDIR(status.st_mode)
         is_partial = not self._is_file and noted in (self._partial_mark(), self._partial_mark(status))
         if is_partial:  # the trash must not take it for whole
             self._untouched = False

@@ -27,6 +27,7 @@ from typing import Self
 
 from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.base.privileged import is_root, pinned
+from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
 
@@ -353,7 +354,10 @@ def look(directory: int, name: bytes) -> os.stat_result | None:
 
 
 def check_removable(status: os.stat_result, parent: int, name: bytes, device: int, *, directories: bool) -> None:
-    """Raise `ForbiddenError` unless the thing is a file, or a directory where `directories` allows it."""
+    """Raise `ForbiddenError` unless the thing is a file, or a directory where `directories` allows it.
+
+    A drawn name had no meaning before its lease, so a link, pipe or socket that its program put there goes, too.
+    """
     if device_of(status) != device and not _is_in_layer(status, parent, name, device):
         raise ForbiddenError(mount_refusal(name))
     if stat.S_ISDIR(status.st_mode):
@@ -361,7 +365,7 @@ def check_removable(status: os.stat_result, parent: int, name: bytes, device: in
             remedy = "to remove directories with all that is in them, set its option `directories` to true, and retry"
             message = f"{_shown(name)} is a directory, and this handler removes files only; {remedy}"
             raise ForbiddenError(message)
-    elif not stat.S_ISREG(status.st_mode):
+    elif not (stat.S_ISREG(status.st_mode) or DRAWN_NAME.search(os.fsdecode(name))):
         raise ForbiddenError(f"{_shown(name)} is a {type_of(status)}; only files and directories are removed")
 
 

@@ -431,7 +431,7 @@ def test_child_connects_only_outside_of_blocks():
     with python(source) as program:
         first, outside, within, parent, later = program.stdout.read().splitlines()
     assert (first, outside, parent, later, program.returncode) == (*["True"] * 4, 0)
-    assert "parent's block covers it" in within
+    assert "below its parent's block" in within
 
 
 def test_programs_of_the_manual_run():

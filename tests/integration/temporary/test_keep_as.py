@@ -3,6 +3,7 @@
 import os
 import stat
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from subprocess import run
 
@@ -144,6 +145,54 @@ def test_file_that_is_still_written_is_refused(folder, is_copied):
     assert (folder / "result").read_text() == "buffered"
     with use(folder):  # the copy's resource does not lie in it
         pass
+
+
+def test_folder_that_would_not_be_whole_is_refused(folder):
+    with temp_file() as source, temp_dir() as work:
+        (work / "deep").mkdir()
+        with (work / "deep/log").open("w"), pytest.raises(InvalidArgument, match="deep/log is still open"):
+            work.keep_as(folder / "result")
+        for end in (source.path, work / "deep/log", f"../../{source.path.name}"):
+            (work / "deep/link").symlink_to(end)
+            with pytest.raises(InvalidArgument, match="deep/link is a link to"):
+                work.keep_as(folder / "result")
+            (work / "deep/link").unlink()
+        (work / source.path.name).write_text("copied")
+        (work / "deep/link").symlink_to(f"../{source.path.name}")
+        (work / "python").symlink_to(sys.executable)
+        work.keep_as(folder / "result")
+    assert (folder / "result/deep/link").read_text() == "copied"
+
+
+@pytest.mark.parametrize(("mode", "content"), [("w", "text"), ("wb", b"text"), ("r+b", b"text")])
+def test_receiver_gets_what_its_sender_has_not_flushed(folder, caplog, mode, content):
+    with temp_file() as file, file.path.open(mode) as writing:
+        writing.write(content)
+        with take_over(file.hand_over("1m")) as received:
+            assert received.path.read_text() == "text"
+    assert "close it before hand_over" in caplog.text
+
+
+@pytest.mark.parametrize("wrong", ["", "s3://media/a"], ids=["failed", "invalid"])
+def test_i1_success_of_another_call_hides_no_failure(folder, wrong):
+    with temp_file() as file:
+        ticket = file.hand_over("1m")
+    with take_over(ticket) as file, ThreadPoolExecutor(1) as pool:
+        failed = pool.submit(file.keep_as, wrong or folder)
+        pool.submit(file.keep_as, folder / "other").result()
+        with pytest.raises(RuntimeError, match="the ticket stays open"):
+            file.end_ticket()
+    assert failed.exception()
+
+
+@pytest.mark.parametrize("kind", ["link", "pipe"])
+def test_what_a_program_puts_in_place_of_its_temp_file_goes(folder, kind):
+    (folder / "target").write_text("permanent")
+    with temp_file() as file:
+        file.path.unlink()
+        file.path.symlink_to(folder / "target") if kind == "link" else os.mkfifo(file)
+    goes(file.path)
+    assert (folder / "target").read_text() == "permanent"
 
 
 async def test_i1_ticket_that_is_made_meanwhile_keeps_its_file(folder, monkeypatch):
