@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing_extensions import override
 
 from garbagetruck.client.calls.keeps import Kept, Key
+from garbagetruck.client.connection.members import Known
 from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, let_grpc_stop
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.sync import SyncTruck, connect_sync
@@ -43,6 +44,8 @@ class SharedClient(TemporaryCalls):
         """By what decides whom a new client calls. An outdated one stays while it has blocks."""
         self._keeps: tuple[object, OrderedDict[Key, Kept]] | None = None
         """Those of the latest client, with its key."""
+        self._members: tuple[object, Known] | None = None
+        """What the client that closed last has learned, with its key."""
         self._has_hooks = False
         self._reopening: threading.Timer | None = None
         self._reopen_at_s = math.inf
@@ -63,6 +66,8 @@ class SharedClient(TemporaryCalls):
             if self._keeps is None or self._keeps[0] != key:
                 self._keeps = (key, OrderedDict())
             (truck := connect_sync()).wrapped.keeps.latest = self._keeps[1]
+            if self._members is not None and self._members[0] == key:
+                truck.wrapped.leasing.caller.connection.members.known = self._members[1]
             self._trucks[key] = truck.open()
             self._add_hooks()
         return self._trucks[key]
@@ -87,6 +92,7 @@ class SharedClient(TemporaryCalls):
         PROCESS.wait_for_exits()
         with self._lock:
             for key in [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]:
+                self._members = (key, self._trucks[key].wrapped.leasing.caller.connection.members.known)
                 self._trucks.pop(key).close()
 
     def _add_hooks(self) -> None:

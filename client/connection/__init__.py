@@ -295,7 +295,7 @@ class Connection:
         refuse_if_forked()
         self._addresses = addresses
         self._endpoints = Endpoints(addresses, world, credentials)
-        self._members = Members(self._endpoints, addresses, credentials)
+        self.members = Members(self._endpoints, addresses, credentials)
         self._credentials = credentials
         self._portal = Portal(self._endpoints) if world.own_thread else None
         self.world = world
@@ -320,15 +320,15 @@ class Connection:
     def sibling(self) -> "Connection":
         """Make another connection to the same cluster, with its own channels and its own choice of node."""
         made = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
-        made._members.known = self._members.known
+        made.members.known = self.members.known
         return made
 
     async def __aenter__(self) -> Self:
         async def open_endpoints() -> None:
             self.is_closing = False
             self._endpoints.open()
-            if self._members.known.addresses:  # the given nodes may be gone by now
-                self._members.start()
+            if self.members.known.addresses:  # the given nodes may be gone by now
+                self.members.start()
 
         if self._portal is not None:
             self._portal.__enter__()
@@ -356,7 +356,7 @@ class Connection:
             await asyncio.gather(*(close() for close in self.closers.copy()))
         finally:
             try:
-                await self._members.close()
+                await self.members.close()
             finally:
                 await self._endpoints.close()
 
@@ -657,7 +657,7 @@ class Connection:
             if is_repeatable(failure):
                 raise not_connected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
         if endpoint.address in self._endpoints.learned:  # the new connection may lead to another cluster
-            await self._members.ask(endpoint, deadline - loop.time())
+            await self.members.ask(endpoint, deadline - loop.time())
             if endpoint.address not in self._endpoints.learned:
                 raise not_sent(f"{endpoint.address} {NO_MEMBER}")
         return deadline - loop.time()
@@ -672,13 +672,13 @@ class Connection:
         self.feature_level = response.header.feature_level
         self.answers += 1
         self._endpoints.answered(endpoint, response.header)
-        if not self._members.is_started and response.header.cluster_id and not self.is_closing:
-            self._members.start()
+        if not self.members.is_started and response.header.cluster_id and not self.is_closing:
+            self.members.start()
 
     def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
         """Return an error if a later incarnation has answered before, or if a learned address has changed hands."""
         is_learned = endpoint.address in self._endpoints.learned
-        if is_learned and incarnation.cluster_id not in ("", self._members.known.cluster_id):
+        if is_learned and incarnation.cluster_id not in ("", self.members.known.cluster_id):
             self._endpoints.forget(endpoint.address)
             return Unavailable(f"{endpoint.address} {NO_MEMBER}")
         if not self.incarnation.precludes(incarnation):

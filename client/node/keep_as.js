@@ -59,7 +59,8 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   await checkWhole(source, isFolder);
   if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
-  const problem = await places.sightProblem(kept, place);
+  const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
+  const problem = foreign || (await places.sightProblem(kept.place, place));
   if (problem) throw invalid("path", problem);
   if (isAlone) await prepare(source, destination, mode);
   // The disk may take long, so the cluster is asked again right before the rename.

@@ -7,7 +7,7 @@
 const { randomInt } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
-const { acquireIn, leave, openSession } = require("./leases");
+const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
 const { shared } = require("./sharing");
 const { emitWarning } = require("./text");
@@ -35,6 +35,8 @@ class Leasing {
   #findFolder = shared(async (key, location, forFolders) => {
     const asked = location ? await places.placeOf(location) : undefined;
     const folder = { ...(await this.call("FindFolder", { place: asked, forFolders })), asked };
+    const foreign = await places.clusterProblem(folder.place, folder.header.clusterId);
+    if (foreign) throw invalid("dir", foreign);
     if (this.#folders.size >= FOLDERS_REMEMBERED_MAX) this.#folders.clear();
     return this.#folders.set(key, folder).get(key);
   });
@@ -79,7 +81,11 @@ class Leasing {
   /** Whether nothing but this lease has a claim on the thing. A program would take GONE for its ticket's answer. */
   async isAlone({ place, lease }, timeoutMs) {
     const ask = () => this.call("FindOwner", { place, leaseId: lease.id }, timeoutMs);
-    const found = await this.patiently(ask, timeoutMs).catch((error) => {
+    const askTwice = async () => {
+      const first = await ask().catch((error) => (error.reason === "OWNER_UNKNOWN" ? {} : Promise.reject(error)));
+      return first.isAlone ? first : beatNow(lease).then(ask); // a restore may have lost the lease
+    };
+    const found = await this.patiently(askTwice, timeoutMs).catch((error) => {
       if (error.reason !== "GONE") throw error;
       throw new GarbageTruckError("lost", `the lease on ${JSON.stringify(lease.resource)} is lost: ${error.message}`);
     });
@@ -87,14 +93,14 @@ class Leasing {
     throw new GarbageTruckError("refused", KEEP_TOO_OLD, { reason: "FEATURE_NOT_ENABLED" });
   }
 
-  /** Keep a thing without a lease. Returns its place as the nodes spell it. */
+  /** Keep a thing without a lease. The answer has its place as the nodes spell it. */
   async keep({ place, ticket, isDestination }, timeoutMs) {
     const request = { ...(ticket ? { ticket } : { place }), isDestination };
     const send = (holder) => this.call("Keep", { ...request, holder }, timeoutMs);
     const answer = await this.patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
     const repetition = { place, ticket, earlierToken: answer.token };
     if (answer.token) this.thread.post("noteKeep", [places.locationOf(answer.place), repetition]);
-    return answer.place;
+    return answer;
   }
 
   warnOnce(subject, text) {

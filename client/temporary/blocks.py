@@ -279,7 +279,9 @@ class Temporary(ShortTracebacks, ABC):
         self._require_lease("keep_as")
         if self._block is None or not self._may_rename:
             return False
-        is_alone = await self._run(self._leasing.is_alone(self._entered_place(), self._block.lease, timeout))
+        is_alone = await self._run(
+            self._leasing.is_alone(self._entered_place(), self._session, self._block.lease, timeout)
+        )
         return is_alone and self._may_rename  # another task may have handed it over meanwhile
 
     @asynccontextmanager
@@ -585,6 +587,8 @@ class New(Temporary):
             raise invalid(
                 "dir", closed(found.place.root, found.choices) or f"{problem}; your roots are: {found.choices}"
             )
+        if problem := places.cluster_problem(found.place, found.header.cluster_id):
+            raise invalid("dir", problem)
         made = await self._make(folder := Folder(found, places.owner_of_new_files(found)))
         self._leasing.remember(key, folder)
         return made

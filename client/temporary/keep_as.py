@@ -18,7 +18,7 @@ from typing import Any
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, invalid
 from garbagetruck.client.temporary import places, results
-from garbagetruck.v1.temporary_pb2 import Place
+from garbagetruck.v1.temporary_pb2 import KeepResponse, Place
 
 UNUSABLE = (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError)
 """What a folder raises in which this program may make no `temp_file`. The default may fail in other ways, too."""
@@ -31,7 +31,7 @@ class KeepAs:
     source: Place
     destination: Place
     mode: int | None
-    record_keep: Callable[[], Awaitable[Place]]
+    record_keep: Callable[[], Awaitable[KeepResponse]]
     is_alone: Callable[[], Awaitable[bool]]
     """Whether the block's lease is the only claim on the source. Raises if that lease is lost."""
     require_lease: Callable[[], None]
@@ -50,7 +50,9 @@ class KeepAs:
         if is_folder and not is_alone:
             raise _shared_folder(source)
         await self.on_disk(results.check_whole, source)
-        if problem := places.sight_problem(await self.record_keep(), self.destination):
+        kept = await self.record_keep()
+        foreign = places.cluster_problem(kept.place, kept.header.cluster_id)
+        if problem := foreign or places.sight_problem(kept.place, self.destination):
             raise invalid("path", problem)
         if is_alone:
             await self.on_disk(results.prepare, source, destination, self.mode)

@@ -169,18 +169,31 @@ class Leasing:
         is_outage = isinstance(error, NO_ANSWER) and error.reason not in NO_OUTAGE
         return is_outage and timeout is None and self.caller.connection.is_open
 
-    async def is_alone(self, place: Place, lease: Lease, timeout: float | None) -> bool:
+    async def is_alone(self, place: Place, session: Session, lease: Lease, timeout: float | None) -> bool:
         """Whether nothing but this lease has a claim on the thing."""
+
+        async def ask() -> FindOwnerResponse:
+            try:
+                if (found := await self.find_owner(place, "", lease.id, timeout)).is_alone:
+                    return found
+            except Unavailable as error:
+                if error.reason != "OWNER_UNKNOWN":
+                    raise
+            await session.beat_now(self.caller.within_s(timeout))  # a restore may have lost the lease
+            return await self.find_owner(place, "", lease.id, timeout)
+
         try:
-            found = await self._patiently(lambda: self.find_owner(place, "", lease.id, timeout), timeout)
+            found = await self._patiently(ask, timeout)
         except Gone as error:  # a program takes that for the answer to its ticket
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
         if found.header.feature_level < KEEP_LEVEL:
             raise FeatureNotEnabled(KEEP_TOO_OLD, reason="FEATURE_NOT_ENABLED")
         return found.is_alone
 
-    async def keep(self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False) -> Place:
-        """Keep a thing without a lease. Returns its place as the nodes spell it."""
+    async def keep(
+        self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False
+    ) -> KeepResponse:
+        """Keep a thing without a lease. The answer has its place as the nodes spell it."""
         request = KeepRequest(place=None if ticket else place, ticket=ticket, is_destination=is_destination)
         try:
             answer = await self._patiently(partial(self._send_keep, request, timeout), timeout)
@@ -189,7 +202,7 @@ class Leasing:
         if answer.token:
             key = (self.caller.namespace, places.location_of(answer.place))
             self._leases.keeps.note(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
-        return answer.place
+        return answer
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
         request.holder = await self._holder()

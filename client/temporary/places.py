@@ -206,7 +206,7 @@ def sight_problem(place: Place, asked: Place | None = None) -> str:
 
 
 def cluster_problem(place: Place, cluster_id: str) -> str:
-    """Why a cluster that does not know a thing cannot call it permanent; empty if it can."""
+    """Why this cluster can neither clean nor keep at a place; empty if it can."""
     other = _mark(place.root, CLUSTER_FILE) if place.host else ""
     remedy = f"connect to that one, or if it is gone for good, delete {CLUSTER_FILE} there"
     return "" if other in ("", cluster_id) else f"{place.root} is a root of another cluster, {other!r}; {remedy}"

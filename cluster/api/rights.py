@@ -118,7 +118,7 @@ class Rights:
                 self.deny(verb, ROLES[grant.role] or ("see the status",))
             return
         resource, verb = getattr(request, "resource", ""), _verb(right.verbs, grant.role)
-        if resource and getattr(request, "ticket", ""):
+        if resource and (getattr(request, "ticket", "") or (hasattr(request, "place") and request.HasField("place"))):
             resource = ""  # the method judges it
         everywhere = right.scope is Scope.CLUSTER or (_may_span(request.__class__) and request.all_namespaces)
         namespace = "" if everywhere else request.namespace or DEFAULT_NAMESPACE

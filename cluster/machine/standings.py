@@ -9,6 +9,7 @@ from enum import Enum, auto
 from functools import cache, partial
 from typing import NamedTuple
 
+from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.machine import keeps
 from garbagetruck.cluster.machine.indexes import containers
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
@@ -49,7 +50,10 @@ class Ownership(NamedTuple):
     is_going: bool = False
     """A cleanup has touched it, or still may."""
     is_kept: bool = False
-    """It is kept, or lies in a kept folder. An owner of a folder above it then waits until that is taken back."""
+    """It is kept, or lies in a kept folder. An owner of a folder above it then waits until that is taken back.
+
+    A folder's keep says nothing of a drawn name within it, whose own lease may have been lost.
+    """
     contains_owned: bool = False
 
 
@@ -63,8 +67,9 @@ def ownership(state: State, target: str) -> Ownership:
             return Ownership(is_kept=True)
         is_kept = any(keeps.stays_kept(state, owner, each) for each in around if len(each) > len(owned))
         return Ownership(owner, is_part=owned != target, is_going=not owner.is_intact, is_kept=is_kept)
+    drawn_to = max((each.end() for each in DRAWN_NAME.finditer(target)), default=0)
     return Ownership(
         is_going=any(state.embargoes.targets.owner(each) is not None for each in around),
-        is_kept=any(keeps.is_kept(state, each) for each in around),
+        is_kept=any(keeps.is_kept(state, each) for each in around if len(each) >= drawn_to),
         contains_owned=overlap is not None,
     )

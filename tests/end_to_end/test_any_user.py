@@ -218,16 +218,26 @@ def test_ordinary_worker_reads_its_host_id_through_a_link(start, folder):
     assert "as host pod-0123456789abcdef" in worker.stderr.readline()
 
 
-@pytest.mark.parametrize("kind", ["python", "node"])
-def test_i14_thing_of_another_clusters_worker_is_not_called_permanent(start, folder, node_project, kind):
+IN_A_ROOT = {
+    "python use": "with g.use(sys.argv[1]): pass",
+    "python temp_file": "with g.temp_file(os.path.dirname(sys.argv[1])): pass",
+    "python keep_as": "with g.temp_file() as file: file.keep_as(sys.argv[1])",
+    "node use": "g.use(process.argv[1], () => {})",
+    "node tempFile": "g.tempFile(path.dirname(process.argv[1]), () => {})",
+    "node keepAs": "g.tempFile((file) => file.keepAs(process.argv[1]))",
+}
+
+
+@pytest.mark.parametrize("call", IN_A_ROOT)
+def test_i14_root_of_another_clusters_worker_is_refused(start, folder, node_project, call):
     worker = serve(start, root := public(folder / "root"))
     worker.terminate()
     worker.wait()
     (root / "thing").touch()
     command = {
-        "python": [sys.executable, "-c", "import garbagetruck, sys\nwith garbagetruck.use(sys.argv[1]): pass"],
-        "node": [program("node"), "-e", 'require("garbagetruck-cluster").use(process.argv[1], () => {})'],
-    }[kind]
+        "python": [sys.executable, "-c", f"import garbagetruck as g, os, sys\n{IN_A_ROOT[call]}"],
+        "node": [program("node"), "-e", f'const g = require("garbagetruck-cluster"); {IN_A_ROOT[call]}'],
+    }[call.split()[0]]
     assert start([*command, root / "thing"], cwd=node_project).wait() == 0
     (root / ".garbagetruck-fence-cluster").write_text("other\n")
     assert "a root of another cluster" in start([*command, root / "thing"], cwd=node_project).communicate("")[1]

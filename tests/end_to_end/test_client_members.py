@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 import garbagetruck
+from garbagetruck.client import shared
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
 from garbagetruck.v1 import cluster_pb2, lease_pb2
 from tests.end_to_end.client_drivers import Failed
@@ -210,6 +211,26 @@ async def test_worker_starts_with_the_members_that_its_client_knows(three):
         worker = asyncio.create_task(truck.work("carts", lambda task: None))
         await eventually(lambda: dispatcher.polls)
     await worker
+
+
+async def test_shared_client_remembers_the_members_when_it_closes_as_for_a_fork(three, monkeypatch):
+    for node in three:
+        serve(node, three)
+    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", three[0].address)
+    client = shared.SharedClient()
+
+    def acquire():
+        return client._truck(shared._key()).acquire("a", holder="tester", ttl=3_600).id
+
+    try:
+        await asyncio.to_thread(acquire)
+        await eventually(lambda: all(each.requests("ListMembers") for each in three))
+        await asyncio.to_thread(client.close_idle)
+        three[0].answer("Acquire", NO_LEADER)
+        three[0].answer("ListMembers", NO_LEADER)
+        assert await asyncio.to_thread(acquire) != three[0].address
+    finally:
+        await asyncio.to_thread(client.close_idle)
 
 
 FORKS = """

@@ -323,11 +323,11 @@ def test_i1_holder_that_comes_while_the_disk_is_busy_keeps_its_file(admin, folde
 
 
 def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(admin, folder):
-    with temp_file(ttl=600) as file:
+    with pytest.raises(garbagetruck.LeaseLost), temp_file(ttl=600) as file:  # noqa: PT012
         admin.acquire(str(file), ttl=600, existing=True)
         admin.release(file.lease.id, reason="test")
         file.keep_as(folder / "copy")
-        assert file.path.exists()
+    assert file.path.exists()
 
 
 def test_lost_lease_keeps_nothing(admin, folder):

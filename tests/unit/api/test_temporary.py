@@ -33,6 +33,7 @@ DRAWN = "gt0aaaaaaaaaaaaa"
 GRANTS = (
     grant("admin", "admin", holders=["*"], cleanups=["*"])
     + grant("tenant", "client", ["default"], resources=["s3://media/ours/"], cleanups=["s3:/media/media/ours/"])
+    + grant("prefixed", "client", ["default"], resources=["app/"], cleanups=["s3:/media/media/ours/"])
     + grant("named", "client", ["default"], cleanups=["s3:/media/media/ours/"], handlers=["media"])
 )
 
@@ -207,6 +208,40 @@ async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
     assert not is_kept(api, upload)
     await eventually(lambda: api.tally.finished.count(("garbagetruck.v1.TemporaryService/Keep", "OK")) > 1)
     assert (is_kept(api, upload), is_kept(api, erased)) == (True, False)
+
+
+async def test_i14_keep_without_a_lease_is_repeated_whatever_names_the_grant_allows(api):
+    api.bucket.objects.add("ours/named")
+    backup = backup_of(api)
+    async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("prefixed"), timeout=10) as truck:
+        async with truck.use("s3://media/ours/named") as thing:
+            await thing.keep()
+        restore(api, backup)
+        await settled(truck)
+    assert is_kept(api, thing)
+
+
+async def test_i1_thing_in_a_kept_folder_is_not_permanent_when_its_lease_is_lost(api):
+    async with api.admin.temp_dir("s3://media/ours/", ttl=600) as folder:
+        await folder.keep()
+    backup = backup_of(api)
+    async with api.admin.temp_file(str(folder), ttl=600) as file:
+        api.bucket.objects.add(file.key)
+        lost = await file.hand_over("1h")
+        restore(api, backup)
+        assert (await outcome(api.tenant.use(lost))).startswith("TICKET_LOST")
+        async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=1) as hasty:
+            assert (await outcome(hasty.use(str(file)))).startswith("OWNER_UNKNOWN")
+        ticket = await file.hand_over("1h")
+    assert api.gateway.machine.lease(tickets.lease_id_of(ticket), 0).resource == str(file)
+
+
+async def test_keep_as_finds_its_own_lease_after_a_restore(api):
+    backup = backup_of(api)
+    async with api.admin.temp_file("s3://media/ours/", ttl=600) as file:
+        api.bucket.objects.add(file.key)
+        restore(api, backup)
+        assert await file._is_alone(None)
 
 
 async def test_i12_restored_owner_that_the_keeper_may_not_lease_is_held(api):
