@@ -296,11 +296,15 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         return Notice(Wait.RESTORED, text + ends, look, go_on, namespace, ends_ms=ends_ms)
 
     but = ", except those of new temporary things," if machine.was_restored_recently else ""
-    if (for_all_ms := machine.quarantine_left_ms) is not None:
+    waits_ms = {each.name: machine.wait_left_ms(each.name) or 0 for each in machine.namespaces()}
+    for_all_ms = machine.quarantine_left_ms
+    if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):  # an operator has ended one
+        for_all_ms = None
+    if for_all_ms is not None:
         text = f"the cluster was restored, so cleanups{but} wait for holders that the backup may lack"
         yield notice(for_all_ms, text, f"{LIST} -A")
-    for name in (each.name for each in machine.namespaces()):
-        if (left_ms := machine.wait_left_ms(name) or 0) > (for_all_ms or 0):
+    for name, left_ms in waits_ms.items():
+        if left_ms > (for_all_ms or 0):
             text = f"cleanups in namespace {name}{but} wait for tickets and timers that the restore may have lost"
             yield notice(
                 left_ms, text, f"garbagetruck cleanup preview -n {name}", f"{RESUME} -n {name} --end-wait", name

@@ -505,7 +505,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     )
     with _exit_on_error():
         restored = restore_from(settings, wanted, data_dir)
-    fields = report(restored)
+    fields = report(restored, settings.node.feature_level)
     _print_restored(invocation, fields | {"next": _next(fields, config, settings)})
 
 

@@ -1094,8 +1094,10 @@ class Restore(Record, frozen=True):
     """The highest token that the backup had drawn."""
 
 
-class Succession(Record, frozen=True, omit_defaults=True):
+class Succession(Record, frozen=True):
     """The next incarnation, as `restoring.begin_incarnation` begins it."""
+
+    FIELDS_ALWAYS: ClassVar[int] = 5
 
     incarnation: int
     members: tuple[MemberRecord, ...]

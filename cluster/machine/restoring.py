@@ -118,7 +118,8 @@ def _pause(state: State, source: str) -> None:
 
 def opening(former: Header, index: int, term: int, succession: Succession) -> bytes:
     """The first chunk, before those of `former`. The state will be the one after the entry at `index`."""
-    header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=succession)
+    written = succession.written()
+    header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=written)
     return snapshot.frame(ChunkKind.HEADER, [header])
 
 

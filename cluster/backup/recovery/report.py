@@ -5,20 +5,26 @@ from typing import Any
 
 from garbagetruck.cluster.backup.recovery.restore import Restored
 from garbagetruck.cluster.backup.recovery.sources import Source, StoredSource
+from garbagetruck.cluster.machine import features
 
 PROTECTION_MISSING = (
     " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
     " resume cleanups."
 )
 """The quarantine does not protect these resources, because no holder renews them."""
+NO_REPEATS = (
+    " At node.feature_level {level}, clients cannot repeat their lost keeps, and a lost ticket is called gone. Unless"
+    " you must go back to an older version, remove that setting, and restore again into an empty folder."
+)
 
 
-def report(restored: Restored[Any]) -> dict[str, Any]:
-    """The counts are None if the node has yet to apply entries, which will change them."""
+def report(restored: Restored[Any], level: int) -> dict[str, Any]:
+    """`level` is the founder's. The counts are None if it has yet to apply entries, which will change them."""
     source, is_stored = restored.source, isinstance(restored.source, StoredSource)
     later_entries = source.later_entries if is_stored else 0
     counts = restored.holds._asdict()
     counts["claims_voided"] = counts.pop("claimed")
+    missing = (_missing_in_storage(source) if is_stored else _missing_on_disk(source)) + PROTECTION_MISSING
     return {
         "cluster_id": restored.identity.cluster_id,
         "incarnation": restored.incarnation,
@@ -29,7 +35,7 @@ def report(restored: Restored[Any]) -> dict[str, Any]:
         "later_entries": later_entries,
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
         "wait_ms": restored.wait_ms,
-        "may_be_missing": (_missing_in_storage(source) if is_stored else _missing_on_disk(source)) + PROTECTION_MISSING,
+        "may_be_missing": missing if features.at(level).target_keeps else missing + NO_REPEATS.format(level=level),
     }
 
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER, MemberRecord, Succession
 from garbagetruck.cluster.machine.operations import KeepTarget, NoteRefusal
@@ -129,6 +130,7 @@ def test_operator_ends_the_wait_for_a_long_heartbeat(log):
     accepted(ending(log, "team"), Acknowledged)
     log.advance(RETURN_MS + 1)
     assert ready(log) == {"theirs"}
+    assert [each.namespace for each in notices._waits_after_restore(log.machine, log.machine.clock_ms)] == ["default"]
 
 
 def test_neither_resume_nor_end_of_wait_does_the_other(log):

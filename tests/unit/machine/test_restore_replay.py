@@ -3,8 +3,10 @@
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from unittest.mock import patch
 from zlib import crc32
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from typing_extensions import override
@@ -54,6 +56,14 @@ def told(chunks: Sequence[bytes], later: Sequence[LaterEntry], succession: Succe
     opening = restoring.opening(snapshot.header_in(chunks[0]), 99, 3, succession)
     behind = [restoring.later([each]) for each in later]
     return [opening, *chunks, *behind, restoring.closing(len(behind))]
+
+
+def test_succession_has_only_the_fields_that_older_versions_read(log):
+    chunks = list(snapshot.write(state_of(log.machine), 1, 1))
+    with patch.object(snapshot, "frame") as frame:
+        told(chunks, [])
+    (header,) = msgspec.to_builtins(frame.call_args_list[0].args[1])
+    assert len(header["succession"]) == 5
 
 
 def later(payloads: Sequence[bytes], first_index: int = 1) -> list[LaterEntry]:
