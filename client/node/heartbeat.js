@@ -42,8 +42,8 @@ class Heartbeat {
   #announcedId;
   #leaked;
   /**
-   * By key: `{ key, record, request, isBlock, releases, leaving, unused }`. `releases` are those in flight. `leaving`:
-   * a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
+   * By key: `{ key, record, request, isBlock, releases, keeping, leaving, unused }`. `releases` are those in flight.
+   * `leaving`: a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
    */
   #leases = new Map();
   /** The latest releases, by lease id: whether each kept its resource. */
@@ -110,14 +110,19 @@ class Heartbeat {
     else if (lease) this.#leaked.addLease(lease.record.id);
   }
 
-  /** With `resume`, a keep waits for the end of an outage, unless it has a timeout of its own. */
   async release(key, how) {
-    const isPatient = how.keepResource && how.timeoutMs === undefined;
+    if (!how.keepResource) return this.#release(key, how);
+    const lease = this.#held(key);
+    return (lease.keeping = this.#keep(key, how)).finally(() => (lease.keeping = undefined));
+  }
+
+  /** With `resume`, a keep waits for the end of an outage. */
+  async #keep(key, how) {
     for (let failures = 1; ; failures++) {
       try {
         return await this.#release(key, how);
       } catch (error) {
-        if (!isPatient || !this.#outlasts(error) || this.#isClosing) throw error;
+        if (!this.#outlasts(error) || this.#isClosing) throw error;
       }
       await sleep(retryDelayMs(failures));
     }
@@ -157,8 +162,8 @@ class Heartbeat {
   async close() {
     this.#isClosing = true;
     const leases = [...this.#leases.values()];
-    const hadBlock = leases.some((lease) => lease.isBlock && !lease.releases.size);
-    const releases = await Promise.allSettled(leases.flatMap((lease) => [...lease.releases]));
+    const hadBlock = leases.some((lease) => lease.isBlock && !lease.releases.size && !lease.keeping);
+    const releases = await Promise.allSettled(leases.flatMap((lease) => [...lease.releases, lease.keeping]));
     this.abandon();
     const isInUse = hadBlock || releases.some((each) => each.status === "rejected");
     if (isInUse && !knowsOnBehalf()) return;

@@ -359,6 +359,8 @@ export interface Task {
   readonly clusterId: string;
   /** Whether an operator ran `cleanup now`. A function that has a trash must bypass it. */
   readonly erase: boolean;
+  /** The nearest kept path around the target, where a function that removes empty folders must stop. Or empty. */
+  readonly withinKept: string;
   /** The time in which a deletion may still start. */
   readonly remainingMs: number;
   /** Aborted at the deadline. A function that goes on keeps its slot until it ends. */
@@ -426,7 +428,7 @@ export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }>
   renew(options?: RenewOptions): Promise<number>;
   /**
    * In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead.
-   * With `resume`, a keep waits for the end of an outage, unless you give `timeoutMs`.
+   * With `resume`, a keep waits for the end of an outage. After your `timeoutMs` it rejects, and is still sent.
    */
   release(options?: ReleaseOptions): Promise<void>;
 }

@@ -83,7 +83,8 @@ async function fileBeingWritten(thing) {
   for (const each of await fs.readdir(DESCRIPTORS).catch(() => [])) {
     try {
       const [link, file] = [`${DESCRIPTORS}/${each}`, readlinkSync(`${DESCRIPTORS}/${each}`)]; // no disk is asked
-      if (`${file}/`.startsWith(`${real}/`) && lstatSync(link).mode & OWNER_WRITES && (await fs.lstat(file))) return file;
+      const isWithin = `${file}/`.startsWith(`${real}/`);
+      if (isWithin && lstatSync(link).mode & OWNER_WRITES && (await fs.lstat(file))) return file;
     } catch {} // it was closed or removed
   }
 }

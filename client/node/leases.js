@@ -3,10 +3,12 @@
 "use strict";
 
 const { EventEmitter } = require("node:events");
+const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
 const { CALL, DURATION, FLAG, SIGNAL, TEXT, TEXTS, check, checkBody, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, now, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
+const { emitWarning } = require("./text");
 
 const SESSION_TTL_MS_DEFAULT = 10_000;
 const asyncDispose = Symbol.asyncDispose ?? Symbol.for("nodejs.asyncDispose");
@@ -35,6 +37,9 @@ class State {
   ended = false;
   /** Whether a body of `withLease` runs on this lease. */
   isInBlock = false;
+  isKept = false;
+  /** The keep that is under way. */
+  keeping;
   #timer;
   #ttlChangedMs = -Infinity;
 
@@ -162,13 +167,7 @@ class Lease extends Held {
     const { keepResource, timeoutMs } = checkOptions(options, RELEASE);
     const state = states.get(this);
     if (!state.session || state.ended) return release(state.thread, this.id, { keepResource, timeoutMs });
-    // If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release.
-    const how = { keepResource, timeoutMs };
-    try {
-      await state.thread.run("session", [state.session.key, "release", state.key, how], () => state.end());
-    } finally {
-      if (!keepResource) state.end();
-    }
+    await endInSession(state, "release", { keepResource, timeoutMs });
   }
 }
 
@@ -200,8 +199,9 @@ class Session extends Held {
       await leave(lease, { timeoutMs }).catch(() => {}); // the body's error matters more
       throw error;
     }
-    if (states.get(lease).ended) await lease.release({ keepResource, timeoutMs }); // the body has released it
-    else await leave(lease, { keepResource, timeoutMs });
+    const { ended, isKept } = states.get(lease); // the body may have released it
+    if (!ended) await leave(lease, { keepResource, timeoutMs });
+    else if (keepResource && !isKept) await lease.release({ keepResource, timeoutMs });
     return result;
   }
 
@@ -209,7 +209,8 @@ class Session extends Held {
     const state = states.get(this);
     const { thread, key } = state;
     if (!state.isActive) return this.lost ? thread.post("session", [key, "abandon"]) : undefined;
-    for (const lease of state.leases) if (lease.isInBlock) lease.lose("its session was closed while it was in use");
+    const inUse = [...state.leases].filter((lease) => lease.isInBlock && !lease.keeping);
+    for (const lease of inUse) lease.lose("its session was closed while it was in use");
     state.end();
     await thread.beforeClose(thread.run("session", [key, "close"]));
   }
@@ -256,15 +257,30 @@ async function acquireIn(owner, resource, { signal, ...options }, isInBlock) {
   });
 }
 
-/** End the lease of a block. */
+/** End the lease of a block. Its release must not overtake a keep for which the body has stopped waiting. */
 async function leave(lease, how) {
   const state = states.get(lease);
   state.isInBlock = false;
-  try {
-    await state.thread.run("session", [state.session.key, "leave", state.key, how], () => state.end());
-  } finally {
-    if (!how.keepResource) state.end();
-  }
+  if (!state.keeping || how.keepResource) await endInSession(state, "leave", how);
+  else state.keeping.catch(() => leave(lease, how)).catch(() => {});
+}
+
+/** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */
+async function endInSession(state, command, how) {
+  const run = (asked, note) => state.thread.run("session", [state.session.key, command, state.key, asked], note);
+  if (!how.keepResource) return void (await run(how, () => state.end()).finally(() => state.end()));
+  const asked = state.resume ? { keepResource: true } : how;
+  state.keeping ??= run(asked, () => ((state.isKept = true), state.end())).finally(() => (state.keeping = undefined));
+  await confirmed(state.keeping, state.resume ? how.timeoutMs : undefined, JSON.stringify(state.record.resource));
+}
+
+/** Wait for a keep, which goes on after `timeoutMs`. */
+async function confirmed(keeping, timeoutMs, thing) {
+  const late = timeoutMs === undefined ? [] : [sleep(timeoutMs, "late", { ref: false })];
+  if ((await Promise.race([keeping, ...late])) !== "late") return;
+  keeping.catch((error) => emitWarning(`${thing} could not be kept: ${error.message}`));
+  const text = `the keep of ${thing} is not confirmed yet; the client sends it again`;
+  throw new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
 }
 
 /** Returns when the lease's session has been renewed, and has recovered its leases. */
@@ -325,6 +341,6 @@ async function release(thread, leaseId, { timeoutMs, ...how }) {
 
 module.exports = {
   ACQUIRE, RELEASE, RENEW, SESSION_TTL_MS_DEFAULT, Lease,
-  acquireIn, acquireRequest, asyncDispose, beatNow, generationOf, idOf, leave, letProcessEnd, openSession, release,
-  renew,
+  acquireIn, acquireRequest, asyncDispose, beatNow, confirmed, generationOf, idOf, leave, letProcessEnd, openSession,
+  release, renew,
 };

@@ -35,7 +35,7 @@ class Task {
     const { path, namespace, resource, generation, fencingToken, idempotencyKey, attempt, clusterId } = sent;
     const identity = sent.kind === "TASK_KIND_OBSERVE" || sent.identity === NOT_OBSERVED ? null : sent.identity;
     Object.assign(this, { path, namespace, resource, generation, identity, fencingToken, idempotencyKey });
-    Object.assign(this, { attempt, clusterId, erase: Boolean(sent.erase), signal });
+    Object.assign(this, { attempt, clusterId, erase: Boolean(sent.erase), withinKept: sent.withinKept ?? "", signal });
     [this.#deadline, this.#record, this.#sizes] = [deadline, record, sizes];
   }
 
@@ -88,12 +88,20 @@ function isFailedProcess(result) {
   return result?.pid !== undefined && result.signal !== undefined && result.status !== 0;
 }
 
+/** Recognise the failures that common libraries return and do not throw. */
+function throwFailure(result) {
+  if (Array.isArray(result)) result.forEach(throwFailure);
+  if (result instanceof Error) throw result;
+  if (result?.status === "rejected" && "reason" in result) throw result.reason; // as from `Promise.allSettled`
+  if (result?.status === "fulfilled") throwFailure(result.value);
+  if (result?.ok === false) throw new Error(`the function returned a failed response (status ${result.status})`);
+  if (isFailedProcess(result)) throw new Error("the function returned a process that has failed, or has not ended");
+}
+
 function cleaned(result, recorded, task) {
   if (recorded) return recorded;
   if (!task.mayProceed()) throw new Error("the function ended after its deadline");
-  if (result instanceof Error) throw result;
-  if (result?.ok === false) throw new Error(`the function returned a failed response (status ${result.status})`);
-  if (isFailedProcess(result)) throw new Error("the function returned a process that has failed, or has not ended");
+  throwFailure(result);
   return answer([0, 0n, false].includes(result) ? "ALREADY_GONE" : "DONE");
 }
 

@@ -1,7 +1,7 @@
 // The blocks of `tempDir`, `tempFile`, `use` and `takeOver`: leases for programs that know only paths and URLs.
 //
 // - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
-// - A ticket ends only with a block that completed, or at the program's word, and before that block's lease.
+// - A ticket ends only with a block whose work completed, or at the program's word, and before that block's lease.
 // - A block waits for the calls that its body began, and fails with one whose failure the program never looked at.
 // - An abort rejects the call at once. The protection lasts until the body has ended, or can never go on (I15).
 "use strict";
@@ -13,7 +13,7 @@ const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./argu
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
 const { fileBeingWritten, keepAs } = require("./keep_as");
-const { SESSION_TTL_MS_DEFAULT, beatNow, generationOf, letProcessEnd } = require("./leases");
+const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
 const { BUCKET_SCHEME, DRAWN_NAME, isInBucket, isMissing, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
@@ -21,6 +21,7 @@ const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
+const STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call endTicket";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
 const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
 const AFFIX = [
@@ -50,6 +51,15 @@ class Watched extends Promise {
     return super.then(...handlers);
   }
 
+  /** A program that forgets `await` would otherwise queue this in place of a ticket. */
+  toJSON() {
+    throw new TypeError("this is only a promise; write `await` before the call");
+  }
+
+  [Symbol.toPrimitive]() {
+    this.toJSON();
+  }
+
   /** Resolves to the failure, if there is one. That does not count as a look. */
   get failure() {
     const end = (error) => ((this.isOver = true), error);
@@ -77,6 +87,8 @@ class Block {
   #isOpen = false;
   #isAborted = false;
   #calls = [];
+  /** The failed calls that were not repeated, by method and destination. */
+  #failed = new Set();
   #keeping;
   /** Resolves when the latest `keepAs` has ended. Later calls wait for it, because it may rename the thing. */
   #keepingAs;
@@ -132,6 +144,10 @@ class Block {
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
     this.#isOpen = false;
+    if (this.endsTicket && this.#failed.size && !unseen.length && ran.status === "fulfilled") {
+      emitWarning(`the ticket of ${locationOf(this.place)} ${STAYS_OPEN}`);
+      this.endsTicket = false;
+    }
     const first = signal?.aborted ? [signal.reason] : ran.status === "rejected" ? [ran.reason] : [];
     const errors = [...first, ...unseen];
     for (const error of errors.slice(1)) emitWarning(`a call that was not awaited failed: ${error.message}`, error);
@@ -149,11 +165,13 @@ class Block {
   }
 
   /** Begin a call of the body. */
-  call(called, work) {
+  call(called, work, destination = "") {
     const located = callSite(called);
     if (!this.#isOpen) return Promise.reject(located(invalid(called.name, ONLY_IN_BLOCK)));
-    const working = this.#keepingAs?.then(work) ?? work();
-    const call = Watched.resolve(working.catch((error) => Promise.reject(located(error))));
+    const key = `${called.name} ${inspect(destination)}`;
+    const begin = () => (this.#failed.delete(key), work());
+    const working = this.#keepingAs?.then(begin) ?? begin();
+    const call = Watched.resolve(working.catch((error) => (this.#failed.add(key), Promise.reject(located(error)))));
     this.#calls.push({ call, failure: call.failure });
     if (called.name === "keepAs") this.#keepingAs = call.failure;
     return call;
@@ -167,7 +185,7 @@ class Block {
   /** What is written there after a rename may be only a part. */
   requireThing(method) {
     const remedy = `make a new one, or call use(${inspect(this.renamedTo)}, …)`;
-    if (this.renamedTo) throw invalid(method, `keepAs has renamed it; ${remedy}`);
+    if (this.renamedTo) throw invalid(method, `keepAs has renamed it, and it never expires; ${remedy}`);
   }
 
   requireLease(method) {
@@ -191,12 +209,7 @@ class Block {
     this.#keeping ??= (this.lease ? this.leasing.thread.beforeClose(this.#keepByLease()) : this.#keepByTarget())
       .then(() => void (this.isKept = true))
       .finally(() => (this.#keeping = undefined));
-    if (timeoutMs === undefined) return this.#keeping;
-    const keeping = this.#keeping;
-    if ((await Promise.race([keeping, sleep(timeoutMs, "late", UNREF)])) !== "late") return;
-    keeping.catch((error) => emitWarning(`${location} could not be kept: ${error.message}`));
-    const text = `the keep of ${location} is not confirmed yet; the client sends it again`;
-    throw new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
+    await confirmed(this.#keeping, timeoutMs, location);
   }
 
   async #keepByLease() {
@@ -225,7 +238,9 @@ class Block {
   /** Whether the block's lease is the only claim on the thing. */
   async isAlone(timeoutMs) {
     this.requireLease("keepAs");
-    return this.mayRename && this.leasing.isAlone(this, timeoutMs);
+    const isAlone = this.mayRename && (await this.leasing.isAlone(this, timeoutMs));
+    this.requireLease("keepAs");
+    return isAlone;
   }
 
   async handOver(ttl, options) {
@@ -312,7 +327,7 @@ class Temporary {
   }
 
   keepAs(path, options) {
-    return this.#block.call(this.keepAs, () => this.#block.keepAs(path, options));
+    return this.#block.call(this.keepAs, () => this.#block.keepAs(path, options), path);
   }
 
   handOver(ttl, options) {

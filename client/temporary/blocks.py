@@ -2,7 +2,7 @@
 
 - A new thing is leased before it is made, and is made only where it can be cleaned.
 - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
-- A ticket ends only with a block that completed, or at the program's word, and before that block's lease.
+- A ticket ends only with a block whose work completed, or at the program's word, and before that block's lease.
 
 Each step is written once, as a coroutine. Under `with`, it blocks in place of waiting, and so never suspends.
 """
@@ -65,6 +65,7 @@ TAKE_BACK_S = 1.0
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own hand_over"
+STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call end_ticket"
 STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before hand_over"
 NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
 FORKED_IN_BLOCK = (
@@ -282,6 +283,7 @@ class Temporary(ShortTracebacks, ABC):
         is_alone = await self._run(
             self._leasing.is_alone(self._entered_place(), self._session, self._block.lease, timeout)
         )
+        self._require_lease("keep_as")
         return is_alone and self._may_rename  # another task may have handed it over meanwhile
 
     @asynccontextmanager
@@ -394,7 +396,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open(method)
         if self._renamed_to is not None:  # what is written there now may be only a part
             remedy = f"make a new one, or write `with garbagetruck.use({str(self._renamed_to)!r})`"
-            raise invalid(method, f"keep_as has renamed {self}; {remedy}")
+            raise invalid(method, f"keep_as has renamed {self}, and it never expires; {remedy}")
 
     def _require_lease(self, method: str) -> None:
         self._require_open(method)
@@ -501,6 +503,9 @@ class Temporary(ShortTracebacks, ABC):
     async def _exit(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
         connection = self._leasing.caller.connection
+        if self._ends_ticket and self._failed and error is None:
+            logger.warning("the ticket of %s %s", self, STAYS_OPEN)
+            self._ends_ticket = False
         self._ends_ticket = (self._ends_ticket or "end_ticket" in self._unawaited) and not self._unsettled(_caller())
         may_look = was_open and not self._is_part and may_wait()  # a disk that hangs must not stop the heartbeats
         if may_look and self._block is not None and places.is_name_gone(self._entered_place()):

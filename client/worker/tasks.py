@@ -18,6 +18,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import starmap
 from numbers import Integral
 from queue import SimpleQueue
 from subprocess import CompletedProcess, Popen
@@ -261,6 +262,8 @@ async def _result(function: Function, threads: Threads, task: Task) -> object:
 def _refuse_generator(result: object) -> None:
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError("the function returned a generator, whose body has not run; use `return` in place of `yield`")
+    if isinstance(result, map | filter | starmap):
+        raise TypeError(f"the function returned a {type(result).__name__}, which has not run; use a loop")
 
 
 async def _awaited(result: Awaitable[object], task: Task) -> object:
@@ -322,6 +325,12 @@ def _ending(task: Task, result: object) -> TaskAnswer:
 
 def _problem_in(result: object) -> str:
     """Recognise the failures that common libraries return and do not raise."""
+    if isinstance(result, list | tuple | set):
+        return next(filter(None, map(_problem_in, result)), "")
+    if isinstance(result, Future | asyncio.Future) and result.done() and not result.cancelled():
+        return _problem_in(result.exception() or result.result())
+    if isinstance(result, Future) or inspect.isawaitable(result):
+        return "the function returned work that has not ended; wait for it"
     if isinstance(result, CompletedProcess | Popen | Process) and result.returncode != 0:
         ending = "has not ended" if result.returncode is None else f"exited with {result.returncode}"
         return f"the function returned a process that {ending}"

@@ -34,6 +34,8 @@ const FUNCTIONS = {
   *generator() {},
   response: () => new Response(null, { status: 500 }),
   process: () => spawnSync("false"),
+  parts: () => Promise.allSettled([null, [spawnSync("false")]]),
+  within_kept: (task) => task.failed(`it lies in '${task.withinKept}'`, { retry: false }),
   hangs: () => worker.finished,
   sleeps: (task) => sleep(3_600_000, null, { signal: task.signal }),
   stops(task) {

@@ -66,6 +66,8 @@ def functions(finished, *, earlier):
         "generator": lambda task: (yield),
         "response": lambda task: SimpleNamespace(ok=False, status_code=500),
         "process": lambda task: subprocess.run(["false"], check=False),
+        "parts": lambda task: [None, [subprocess.run(["false"], check=False)]],
+        "within_kept": lambda task: task.failed(f"it lies in '{task.within_kept}'", retry=False),
         "hangs": lambda task: finished.wait(),
         "sleeps": lambda task: asyncio.sleep(3_600),
         "stops": stops,

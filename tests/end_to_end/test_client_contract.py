@@ -958,7 +958,8 @@ async def test_i13_deferring_function_is_called_again(janitor, closed):
 
 async def test_i13_function_failure_is_not_a_deletion(janitor, closed):
     reasons = {"raises": "no connection", "permanent": "it is locked"}
-    reasons |= dict.fromkeys(("generator", "response", "process"), "the function returned a")
+    reasons |= dict.fromkeys(("generator", "response", "process", "parts"), "the function returned a")
+    reasons |= {"within_kept": "it lies in ''"}
     made = orphans(closed.operator, janitor.handler("failing"), *reasons)
     await janitor("work", janitor.handler("failing"), name="janitor-7")
     for reason, end in zip(reasons.values(), await ends_of(closed.operator, made), strict=True):

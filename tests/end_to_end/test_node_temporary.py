@@ -794,6 +794,59 @@ async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
     await until_gone(path)
 
 
+async def test_i1_take_over_spares_the_ticket_of_unfinished_work(run, cluster):
+    ticket, path = ticket_of_python(cluster, grace=0)
+    body = """
+        await takeOver(given.ticket, (file) => void file.keepAs("/dev/shm/a").catch(() => {}));
+        await takeOver(given.ticket, (file) => Promise.allSettled([file.keepAs("/dev/shm/a")]));
+        say(await failure(takeOver(given.ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
+        say(await failure(takeOver(given.ticket, (file) => [1].map(async () => (await null, read(`${file}.no`))))));
+        await use(given.ticket, () => {});
+        say(warnings);
+    """
+    unawaited, mapped, warnings = await run(body, ticket=ticket)
+    assert ("write `await`" in unawaited, "ENOENT" in mapped) == (True, True)
+    assert any("stays open" in each for each in warnings)
+    assert "garbagetruck/ticket" in cluster.holders(str(path))
+
+
+async def test_i14_keep_goes_on_when_its_caller_stops_waiting(started, cluster, wire, folder):
+    body = """
+        const session = await (await connect()).session({ resume: true });
+        const [keep, begun] = [{ keepResource: true, timeoutMs: 200 }, []];
+        let go;
+        const cut = new Promise((resolve) => (go = resolve));
+        const block = (name, options, step) => {
+            const [path, cleanup] = [`${given.folder}/${name}`, { handler: "file", path: `${given.folder}/${name}` }];
+            fs.writeFileSync(path, "");
+            const body = async (lease) => (begun.push(name) > 2 && say(0), await cut, step(lease));
+            return failure(session.withLease(`made/${path}`, { cleanup, ...options }, body));
+        };
+        const blocks = [
+            block("body", {}, (lease) => lease.release(keep)),
+            block("block", keep, () => {}),
+            block("raced", {}, (lease) => void lease.release({ keepResource: true })),
+        ];
+        await told().then(go);
+        say(await Promise.all(blocks));
+        await told();
+        await session.close();
+    """
+    async with started(body, folder=folder, variables={"GARBAGETRUCK_ENDPOINTS": wire.address}) as running:
+        await running.said()
+        wire.block(Direction.OUT)
+        running.tell()
+        assert reasons(await running.said()) == ["OUTCOME_UNKNOWN", "OUTCOME_UNKNOWN", "accepted"]
+        wire.cut()
+        wire.unblock()
+        targets = [garbagetruck.Cleanup("file", path=each) for each in folder.iterdir()]
+        await eventually(
+            lambda: [each.standing.value for each in cluster.operator.inspect_targets(targets)] == ["kept"] * 3
+        )
+        running.tell()
+        await running.rest()
+
+
 async def test_only_a_name_that_went_within_its_block_raises_no_alarm(run, cluster, folder):
     """Each case fills more than half of the 50 cleanups that the alarm looks at."""
 

@@ -577,6 +577,8 @@ async def test_ticket_stays_unless_the_result_is_kept(node, admin):
     async with take_over(ticket) as got:
         await asyncio.wait([unseen := asyncio.create_task(got.keep_as(file.path))])
     assert unseen.exception()
+    with take_over(ticket) as got, pytest.raises(IsADirectoryError):
+        got.keep_as(node.files)
     assert holders(admin, str(file)) == [TICKETS]
     async with use(ticket) as got:
         got.end_ticket().close()
