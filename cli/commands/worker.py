@@ -1,8 +1,10 @@
 """`garbagetruck worker`: runs a handler's cleanups here, by a command or by removing files below a root."""
 
 import logging
+import re
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import Annotated
 
 import typer
@@ -101,6 +103,7 @@ def worker(  # typer reads flags from parameters
     if getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE":
         remedy = "a worker serves every namespace that its grant covers; limit the grant, and leave this flag out"
         raise typer.BadParameter(remedy, param_hint="--namespace")
+    _check_arguments(argv or [])
     argv = [find_program(argv[0]), *argv[1:]] if argv else []
     concurrency = concurrency or (CONCURRENCY_DEFAULT if argv else FILES_AT_ONCE)
     logger, notes = logging.getLogger("garbagetruck.client.worker"), _Notes()
@@ -114,6 +117,18 @@ def worker(  # typer reads flags from parameters
         fail(f"--root: {error}")
     finally:
         logger.removeHandler(notes)
+
+
+def _check_arguments(argv: list[str]) -> None:
+    """Such a command would delete nothing, and its success would be called a deletion."""
+    remedy = "give the path by a shell, as in: -- sh -c 'rm -- \"$CLEANUP_PATH\"'"
+    if argv and argv[-1] == "":
+        note(f"The command's last argument is empty. If your own shell has replaced $CLEANUP_PATH there, {remedy}")
+    for before, each in pairwise(argv):
+        if re.fullmatch(r"\S*\$\{?CLEANUP_PATH\}?\S*", each) and not re.fullmatch(r"-[a-z]*c|--command", before):
+            raise typer.BadParameter(
+                f"runs without a shell, so {each} would stay as it is; {remedy}", param_hint="COMMAND"
+            )
 
 
 def _check_trash(trash_ms: int, *, has_command: bool) -> None:

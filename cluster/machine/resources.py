@@ -101,6 +101,8 @@ def _may_name_cleanups(state: State, operation: AcquireLease, resource: Resource
     if moved and state.features.moved_targets:
         return _may_take_targets(state, tuple(each for each in asked if each not in present))
     has = ", then ".join(f"{each.handler!r} on {each.target!r}" for each in present)
+    if [each.target for each in asked] == [each.target for each in present]:
+        has += f", with the parameters {', then '.join(str(dict(each.parameters)) for each in present)}"
     same = "one" if resource.steps is None else "list"
     why = f"resource {resource.name!r} already has the cleanup {has}; name the same {same}, or none"
     return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")

@@ -221,3 +221,13 @@ async def test_i4_interrupted_erasure_is_all_or_nothing(world):
         with pytest.raises(InterruptedError):
             await documented("erase")(world.truck, SimpleNamespace(execute=execute), number, ttl="3s")
     assert await world.settled() == ({1: "kept"}, {1})
+
+
+async def test_i4_release_of_a_finished_job_does_not_undo_an_erasure(world):
+    async def erase_and_release(lease, **options):
+        await documented("erase")(world.truck, world.database, 1)
+        await world.truck.release(lease, **options)
+
+    truck = SimpleNamespace(acquire=world.truck.acquire, renew=world.truck.renew, release=erase_and_release)
+    await documented("upload")(truck, world.database, lambda _: asyncio.sleep(0), 1, grace="1s")
+    assert await world.settled() == ({}, set())

@@ -269,3 +269,9 @@ def test_tombstones_are_remembered_up_to_a_bound(log: MachineDriver) -> None:
     known = [log.machine.resource("default", f"r{number}") is not None for number in range(3)]
     assert known == [False, True, True]
     assert AT_ONCE.attempts_max == 3
+
+
+def test_conflict_in_the_spelling_of_a_target_shows_the_stored_one(log: MachineDriver) -> None:
+    log.lease("r", cleanup=CleanupSpec("file", (("path", "a"), ("root", "files")), "file:/a"))
+    asked = log.acquiring("r", cleanup=CleanupSpec("file", (("path", "/a"),), "file:/a"))
+    assert "{'path': 'a', 'root': 'files'}" in refused(log.one(asked), Reason.CLEANUP_CONFLICT).message
