@@ -1,7 +1,7 @@
 // Checks what a program passes in. A rule is what is expected, in words, and a function that tests a value.
 "use strict";
 
-const { isGeneratorFunction, isGeneratorObject, isPromise } = require("node:util").types;
+const { isGeneratorFunction, isGeneratorObject } = require("node:util").types;
 const { invalid } = require("./error");
 
 const TEXT = ["a string of valid Unicode", (value) => typeof value === "string" && value.isWellFormed()];
@@ -25,15 +25,13 @@ function check(field, value, [expected, isValid]) {
   return value;
 }
 
-/** Returns a function like `body`, which throws if that returns a generator, and waits for an array of promises. */
+/** Returns a function like `body`, which throws if that returns a generator. */
 function checkBody(body, rule = FUNCTION) {
   const refuse = () => invalid("body", `must be ${NO_GENERATOR}`);
   if (isGeneratorFunction(check("body", body, rule))) throw refuse();
   return async (given) => {
     const result = await body(given);
     if (isGeneratorObject(result)) throw refuse();
-    const parts = Array.isArray(result) ? result.filter(isPromise) : []; // as from `files.map(async …)`
-    for (const each of await Promise.allSettled(parts)) if (each.status === "rejected") throw each.reason;
     return result;
   };
 }

@@ -428,7 +428,8 @@ export interface Lease extends Held, EventEmitter<{ lost: [GarbageTruckError] }>
   renew(options?: RenewOptions): Promise<number>;
   /**
    * In a session, the heartbeat repeats a release that failed. With `keepResource`, the lease stays instead.
-   * With `resume`, a keep waits for the end of an outage. After your `timeoutMs` it rejects, and is still sent.
+   * With `resume`, a keep waits for the end of an outage. After your `timeoutMs` it rejects, and is still sent until
+   * the session is closed.
    */
   release(options?: ReleaseOptions): Promise<void>;
 }

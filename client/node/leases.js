@@ -279,7 +279,7 @@ async function confirmed(keeping, timeoutMs, thing) {
   const late = timeoutMs === undefined ? [] : [sleep(timeoutMs, "late", { ref: false })];
   if ((await Promise.race([keeping, ...late])) !== "late") return;
   keeping.catch((error) => emitWarning(`${thing} could not be kept: ${error.message}`));
-  const text = `the keep of ${thing} is not confirmed yet; the client sends it again`;
+  const text = `the keep of ${thing} is not confirmed yet; the client sends it again until it is closed`;
   throw new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
 }
 

@@ -7,7 +7,7 @@
 
 const { ChildProcess } = require("node:child_process");
 const { isGeneratorObject } = require("node:util").types;
-const { DURATION, FLAG, checkOptions } = require("./arguments");
+const { DURATION, FLAG, checkOptions, isRecord } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, remainingMs } = require("./deadline");
 const { UNPRINTABLE, emitWarning } = require("./text");
 
@@ -90,10 +90,12 @@ function isFailedProcess(result) {
 
 /** Recognise the failures that common libraries return and do not throw. */
 function throwFailure(result) {
-  if (Array.isArray(result)) result.forEach(throwFailure);
+  for (const part of Array.isArray(result) ? result : []) {
+    const keys = isRecord(part) && Object.keys(part).join(); // those of `Promise.allSettled`, and not of a row
+    if (keys === "status,reason" && part.status === "rejected") throw part.reason;
+    throwFailure(keys === "status,value" ? part.value : part);
+  }
   if (result instanceof Error) throw result;
-  if (result?.status === "rejected" && "reason" in result) throw result.reason; // as from `Promise.allSettled`
-  if (result?.status === "fulfilled") throwFailure(result.value);
   if (result?.ok === false) throw new Error(`the function returned a failed response (status ${result.status})`);
   if (isFailedProcess(result)) throw new Error("the function returned a process that has failed, or has not ended");
 }

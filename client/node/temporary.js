@@ -9,6 +9,7 @@
 const { randomBytes } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
+const { isPromise } = require("node:util").types;
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
@@ -21,7 +22,7 @@ const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
-const STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call endTicket";
+const IF_DONE = "if the job is done anyway, call endTicket";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
 const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
 const AFFIX = [
@@ -144,8 +145,10 @@ class Block {
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
     this.#isOpen = false;
-    if (this.endsTicket && this.#failed.size && !unseen.length && ran.status === "fulfilled") {
-      emitWarning(`the ticket of ${locationOf(this.place)} ${STAYS_OPEN}`);
+    const mayGoOn = Array.isArray(ran.value) && ran.value.some(isPromise); // as from `files.map(async …)`
+    if (this.endsTicket && (this.#failed.size || mayGoOn) && !unseen.length && ran.status === "fulfilled") {
+      const why = mayGoOn ? "its function has returned an array of promises" : "a call of its block has failed";
+      emitWarning(`the ticket of ${locationOf(this.place)} stays open, because ${why}; ${IF_DONE}`);
       this.endsTicket = false;
     }
     const first = signal?.aborted ? [signal.reason] : ran.status === "rejected" ? [ran.reason] : [];

@@ -325,8 +325,6 @@ def _ending(task: Task, result: object) -> TaskAnswer:
 
 def _problem_in(result: object) -> str:
     """Recognise the failures that common libraries return and do not raise."""
-    if isinstance(result, list | tuple | set):
-        return next(filter(None, map(_problem_in, result)), "")
     if isinstance(result, Future | asyncio.Future) and result.done() and not result.cancelled():
         return _problem_in(result.exception() or result.result())
     if isinstance(result, Future) or inspect.isawaitable(result):
@@ -336,6 +334,8 @@ def _problem_in(result: object) -> str:
         return f"the function returned a process that {ending}"
     if any(getattr(result, name, None) is False for name in ("ok", "is_success")):  # requests and aiohttp; httpx
         return f"the function returned a {type(result).__name__} that is no success"
+    if isinstance(result, list | tuple | set):
+        return next(filter(None, map(_problem_in, result)), "")
     return f"the function returned a {type(result).__name__}" if isinstance(result, BaseException) else ""
 
 

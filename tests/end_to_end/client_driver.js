@@ -35,6 +35,7 @@ const FUNCTIONS = {
   response: () => new Response(null, { status: 500 }),
   process: () => spawnSync("false"),
   parts: () => Promise.allSettled([null, [spawnSync("false")]]),
+  row: () => [{ id: 1, status: "rejected", reason: "spam" }],
   within_kept: (task) => task.failed(`it lies in '${task.withinKept}'`, { retry: false }),
   hangs: () => worker.finished,
   sleeps: (task) => sleep(3_600_000, null, { signal: task.signal }),

@@ -67,6 +67,7 @@ def functions(finished, *, earlier):
         "response": lambda task: SimpleNamespace(ok=False, status_code=500),
         "process": lambda task: subprocess.run(["false"], check=False),
         "parts": lambda task: [None, [subprocess.run(["false"], check=False)]],
+        "row": lambda task: [{"id": 1, "status": "rejected", "reason": "spam"}],
         "within_kept": lambda task: task.failed(f"it lies in '{task.within_kept}'", retry=False),
         "hangs": lambda task: finished.wait(),
         "sleeps": lambda task: asyncio.sleep(3_600),

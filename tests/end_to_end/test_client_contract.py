@@ -964,6 +964,7 @@ async def test_i13_function_failure_is_not_a_deletion(janitor, closed):
     await janitor("work", janitor.handler("failing"), name="janitor-7")
     for reason, end in zip(reasons.values(), await ends_of(closed.operator, made), strict=True):
         assert re.search(f"janitor-7.*{reason}", end)
+    assert await ends_of(closed.operator, orphans(closed.operator, janitor.handler("failing"), "row")) == ["deleted"]
 
 
 @pytest.mark.long

@@ -800,12 +800,12 @@ async def test_i1_take_over_spares_the_ticket_of_unfinished_work(run, cluster):
         await takeOver(given.ticket, (file) => void file.keepAs("/dev/shm/a").catch(() => {}));
         await takeOver(given.ticket, (file) => Promise.allSettled([file.keepAs("/dev/shm/a")]));
         say(await failure(takeOver(given.ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
-        say(await failure(takeOver(given.ticket, (file) => [1].map(async () => (await null, read(`${file}.no`))))));
+        await takeOver(given.ticket, () => [new Promise(() => {})]);
         await use(given.ticket, () => {});
         say(warnings);
     """
-    unawaited, mapped, warnings = await run(body, ticket=ticket)
-    assert ("write `await`" in unawaited, "ENOENT" in mapped) == (True, True)
+    unawaited, warnings = await run(body, ticket=ticket)
+    assert "write `await`" in unawaited
     assert any("stays open" in each for each in warnings)
     assert "garbagetruck/ticket" in cluster.holders(str(path))
 

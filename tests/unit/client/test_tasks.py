@@ -4,6 +4,7 @@ import asyncio
 import sys
 import threading
 import uuid
+from collections import namedtuple
 from concurrent.futures import Future
 from contextlib import suppress
 from subprocess import CompletedProcess
@@ -92,6 +93,7 @@ class Unprintable(Exception):
         (lambda task: [CompletedProcess([], 0), (None, 0)], "done"),
         (lambda task: [None, CompletedProcess([], 1)], "failed"),
         (lambda task: [None, OSError()], "failed"),
+        (lambda task: namedtuple("Result", "ok")(ok=False), "failed"),  # noqa: PYI024
         (lambda task: [Future()], "failed"),
         (lambda task: map(print, "a"), "failed"),
         (lambda task: SimpleNamespace(ok=True), "done"),
