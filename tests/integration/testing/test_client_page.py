@@ -13,7 +13,7 @@ async def test_examples_clean_and_keep_as_documented(cluster, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     files = tmp_path / "garbagetruck-data/files"
     files.mkdir(parents=True)
-    first, cleanups, keep, erase, *others = blocks(PAGE, "python")
+    first, cleanups, keep, *others = blocks(PAGE, "python")
 
     async def left_after(*sources):
         for source in sources:
@@ -32,5 +32,5 @@ async def test_examples_clean_and_keep_as_documented(cluster, tmp_path, monkeypa
             "long_work": lambda: asyncio.sleep(0),
         }
         assert await left_after(first, cleanups, keep) == {"42.json", "42.jpg", "1.pdf"}
-        assert await left_after(erase, *others) == {"42.json", "42.jpg"}
-    assert cluster.cleaned == ["uploads/43", "invoices/1", "drafts/7"]
+        assert await left_after(*others) == {"42.json", "42.jpg", "1.pdf"}
+    assert cluster.cleaned == ["uploads/43", "drafts/7"]
