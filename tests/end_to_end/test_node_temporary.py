@@ -847,6 +847,24 @@ async def test_i14_keep_goes_on_when_its_caller_stops_waiting(started, cluster, 
         await running.rest()
 
 
+async def test_block_whose_keep_is_acknowledged_does_not_fail(started, wire):
+    body = """
+        const closed = await connect();
+        say(await failure(closed.tempFile((file) => Promise.all([file.keep(), closed.close()]))));
+        const session = await (await connect()).session({ resume: true });
+        say(await failure(session.withLease("made/kept before an outage", { timeoutMs: 500 }, async (lease) => {
+            say(await lease.release({ keepResource: true }).then(() => "kept"));
+            await told();
+        })));
+        process.exit();
+    """
+    async with started(body, variables={"GARBAGETRUCK_ENDPOINTS": wire.address}) as running:
+        assert [await running.said(), await running.said()] == ["accepted", "kept"]
+        wire.block(Direction.OUT)
+        running.tell()
+        assert await running.said() == "accepted"
+
+
 async def test_only_a_name_that_went_within_its_block_raises_no_alarm(run, cluster, folder):
     """Each case fills more than half of the 50 cleanups that the alarm looks at."""
 

@@ -322,8 +322,9 @@ def test_i1_holder_that_comes_while_the_disk_is_busy_keeps_its_file(admin, folde
         assert file.path.exists()
 
 
-def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(admin, folder):
-    with pytest.raises(garbagetruck.LeaseLost), temp_file(ttl=600) as file:  # noqa: PT012
+@pytest.mark.parametrize("make", [temp_file, temp_dir])
+def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(admin, folder, make):
+    with pytest.raises(garbagetruck.LeaseLost), make(ttl=600) as file:  # noqa: PT012
         admin.acquire(str(file), ttl=600, existing=True)
         admin.release(file.lease.id, reason="test")
         file.keep_as(folder / "copy")
