@@ -22,6 +22,7 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_count
 from garbagetruck.cluster.api.rights import Scope, is_reserved
+from garbagetruck.cluster.api.signs_of_life import Owns
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.ids import ID_LENGTH
 from garbagetruck.cluster.machine.leases import lease_not_found
@@ -187,12 +188,12 @@ def _ids(request: Any, field: str) -> tuple[str, ...]:
     return (one,) if one else tuple(getattr(request, f"{field}s", ())[:ITEMS_PER_OPERATION_MAX])
 
 
-def sign_of_life(call: Call, **named: Any) -> asyncio.Event:
+def sign_of_life(call: Call, owns: Owns | None = None, /, **named: Any) -> asyncio.Event:
     """A call that leaves a sign either renews or keeps."""
     grant, keep = call.rights.caller.grant.name, not call.rights.right.renews
     if not keep and "lease_ids" in named:
         named["lease_ids"] = tuple(each for each in named["lease_ids"] if not _is_ticket(call, each))
-    return call.node.signs.add(NoteRefusal(0, call.namespace, grant, keep=keep, **named))
+    return call.node.signs.add(NoteRefusal(0, call.namespace, grant, keep=keep, **named), owns)
 
 
 def _is_ticket(call: Call, lease_id: str) -> bool:
@@ -247,9 +248,8 @@ async def denied_renewals(call: Call, field: str, ids: tuple[str, ...]) -> dict[
         positions = await foreign(call, ids)
     except asyncio.CancelledError:  # the caller hung up before it was judged
         if call.rights.enforced:
-            holders = zip(ids, call.node.machine.owners(call.namespace, ids), strict=True)
             with suppress(Overloaded):
-                sign_of_life(call, **{field: tuple(each for each, name in holders if not call.rights.owns(name or ""))})
+                sign_of_life(call, call.rights.owns, **{field: ids})
         raise
     denied = _denied(call, "renew", positions)
     await note_denied(call, field, ids, denied)

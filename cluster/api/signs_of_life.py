@@ -6,7 +6,7 @@ Invariants:
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -35,6 +35,9 @@ ROUND_PAUSE_S = 0.02
 PAUSE_REASON = "a holder was refused during an upgrade; check its grant and `cleanup preview` before you resume"
 CANNOT_CONNECT = "holders could not connect during an upgrade; check the certificates and `cleanup preview` first"
 
+Owns = Callable[[str], bool]
+"""Whether a caller may act as this holder."""
+
 _log = structlog.get_logger(__name__)
 
 
@@ -43,22 +46,25 @@ class SignsOfLife:
 
     def __init__(self, gateway: Gateway, machine: Machine) -> None:
         self._gateway, self._machine = gateway, machine
-        self._waiting: dict[NoteRefusal, asyncio.Event] = {}
+        self._waiting: dict[tuple[NoteRefusal, Owns | None], asyncio.Event] = {}
         self._ids = 0
         self._task: asyncio.Task[None] | None = None
 
-    def add(self, sign: NoteRefusal) -> asyncio.Event:
-        """Returns an event that is set when the sign is in the state. Raises `Overloaded`."""
+    def add(self, sign: NoteRefusal, owns: Owns | None = None) -> asyncio.Event:
+        """Returns an event that is set when the sign is in the state. Raises `Overloaded`.
+
+        With `owns`, the call was not judged yet. Its ids then count only if their holders turn out to be others.
+        """
         if sign.proven and not self._machine.features.wide_lockouts:
             sign = replace(sign, proven=False)
-        if sign not in self._waiting:
+        if (sign, owns) not in self._waiting:
             if self._ids >= WAITING_IDS_MAX or (self._ids >= WAITING_IDS_MAX // 10 and not self._is_news(sign)):
                 raise Overloaded("too many refused renewals wait to be recorded; ask another node, or later")
             self._ids += _size(sign)
-            self._waiting[sign] = asyncio.Event()
+            self._waiting[sign, owns] = asyncio.Event()
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="signs-of-life")
-        return self._waiting[sign]
+        return self._waiting[sign, owns]
 
     async def report_lockouts(self, access: Access) -> None:
         """Commit what keeps holders from connecting to this node now. The node never sees their failed handshakes."""
@@ -79,9 +85,9 @@ class SignsOfLife:
             signs = list(self._waiting)
             try:
                 if await self._commit(signs):
-                    for sign in signs:
+                    for sign, owns in signs:
                         self._ids -= _size(sign)
-                        self._waiting.pop(sign).set()
+                        self._waiting.pop((sign, owns)).set()
             except OperatingError as error:
                 await asyncio.sleep(error.retry_after_ms / 1_000)
             except Exception:  # noqa: BLE001 - nobody awaits this task; the next sign starts it again
@@ -89,9 +95,10 @@ class SignsOfLife:
                 return
             await asyncio.sleep(ROUND_PAUSE_S)
 
-    async def _commit(self, signs: list[NoteRefusal]) -> bool:
+    async def _commit(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
         """Returns whether they are settled. Older members cannot read a sign, so the namespace is paused for them."""
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
+        signs = (self._of_others(sign, owns) if owns else sign for sign, owns in waiting)
         news, entered_ms = list(filter(self._is_news, signs)), self._gateway.entered_ms()
         merged = self._merged([each for each in news if self._is_readable(each)])
         operations: list[NoteRefusal | PauseCleanups] = [replace(each, entered_ms=entered_ms) for each in merged]
@@ -101,6 +108,13 @@ class SignsOfLife:
         ]
         outcomes = await self._gateway.submit(operations, timeout_s=ROUND_TIMEOUT_S) if operations else ()
         return not any(isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD for each in outcomes)
+
+    def _of_others(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
+        def foreign(ids: tuple[str, ...]) -> tuple[str, ...]:
+            holders = zip(ids, self._machine.owners(sign.namespace, ids), strict=True)
+            return tuple(each for each, holder in holders if holder is not None and not owns(holder))
+
+        return replace(sign, lease_ids=foreign(sign.lease_ids), session_ids=foreign(sign.session_ids))
 
     def _is_readable(self, sign: NoteRefusal) -> bool:
         features = self._machine.features

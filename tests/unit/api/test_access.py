@@ -19,6 +19,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec, Removed
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
+from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver
 from tests.support.waiting import eventually
 from tests.unit.api.callers import BY_ROLE, DENIED, Caller, check_every_method, file, grant, token
@@ -109,6 +110,25 @@ async def test_lagging_node_checks_holder_before_release(api, monkeypatch):
 
     monkeypatch.setattr(api.gateway, "read", catch_up)
     assert await api.resizer.reason("Release", lease_id="late") == "PERMISSION_DENIED"
+
+
+async def test_i12_caller_that_leaves_a_lagging_node_is_refused_only_for_others_leases(api, monkeypatch):
+    read, reads, caught_up = api.gateway.read, [], asyncio.Event()
+
+    async def lag(consistency, *, timeout_s):
+        reads.append(consistency)
+        await caught_up.wait()
+        return await read(consistency, timeout_s=timeout_s)
+
+    monkeypatch.setattr(api.gateway, "read", lag)
+    renewing = asyncio.ensure_future(api.resizer("BatchRenew", lease_ids=["own", "theirs"]))
+    await eventually(lambda: reads)
+    renewing.cancel()
+    await eventually(lambda: len(reads) > 1)
+    for name, holder in (("own", "resizer"), ("theirs", "root")):
+        api.gateway.apply(AcquireLease(1_000, "default", "", name, f"uploads/{name}", holder, 60_000))
+    caught_up.set()
+    assert list(await eventually(lambda: state_of(api.gateway.machine).lockouts.rows)) == ["theirs"]
 
 
 async def test_only_operator_releases_others_leases(api):
