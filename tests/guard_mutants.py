@@ -21,7 +21,7 @@ def _only_the_leaf(shown, trusted):
 
 MUTANTS = {
     "a-silent-holder-passes-for-exited": (
-        "cluster.machine.departures._is_closed",
+        "cluster.machine.departures.is_closed",
         lambda *_: True,
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
