@@ -221,7 +221,7 @@ def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
 def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
     """At a node without the bucket's handler, `use` takes no lease."""
     patch.setattr(places, "_refuse_unknown_key", lambda call, place: None)
-    patch.setattr(places, "require_bucket_known", lambda call, place: asyncio.sleep(0))
+    patch.setattr(places, "require_bucket_known", lambda call, place, **_: asyncio.sleep(0))
 
 
 @mutant(guard="a new thing is where its cleanup points", breaks="I4", catcher=in_programs("temp", "slow", names=LEFT))

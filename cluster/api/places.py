@@ -166,10 +166,11 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
         raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 
-async def require_bucket_known(call: Call, place: temporary_pb2.Place) -> str:
+async def require_bucket_known(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
     """For a key that matches no handler here: raise if a handler that this node lacks may clean it.
 
     An operator may have removed that handler for good. If no node has it, a plain key gets a doubt, which is returned.
+    A keep in its recorded bucket is refused even then, because the handler may come back.
     """
     doubt = ""
     if any(root.location == place.root for _, root in _roots(call)):
@@ -178,8 +179,8 @@ async def require_bucket_known(call: Call, place: temporary_pb2.Place) -> str:
         buckets = {BUCKET_SCHEME + each.name for each in row.stores if each.prefix.startswith(BUCKET_TARGETS)}
         is_lacking = handler != ANY_HANDLER and not call.node.cleanups.knows(handler)
         if is_lacking and (place.root in buckets or not row.stores):
-            is_drawn = DRAWN_NAME.search(place.path)
-            if is_drawn or any(each is None or handler in each for each in await _ask_voters(call)):
+            is_at_risk = DRAWN_NAME.search(place.path) or (to_keep and place.root in buckets)
+            if is_at_risk or any(each is None or handler in each for each in await _ask_voters(call)):
                 raise lacking(handler)
             doubt = f"no node has the handler {handler!r} any more, which may have cleaned in {place.root}"
     return doubt

@@ -398,7 +398,7 @@ async def _find_to_keep(call: Call, request: temporary_pb2.KeepRequest) -> _Thin
 
 async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place: temporary_pb2.Place) -> None:
     if places.is_in_bucket(place):
-        await places.require_bucket_known(call, place)
+        await places.require_bucket_known(call, place, to_keep=True)
     elif doubt := _hidden_root(call, place):
         what = "put anything there" if request.is_destination else "keep it"
         remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"

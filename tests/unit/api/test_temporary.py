@@ -18,8 +18,8 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import locate
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Succession
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.model import CleanupSpec, HandlerStores, ReportResult, StoreRecord, Succession
+from garbagetruck.cluster.machine.operations import RecordStores, ReportCleanup
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec as CleanupMessage
 from garbagetruck.v1.temporary_pb2 import KeepRequest, Place
@@ -153,6 +153,14 @@ async def test_i17_bucket_is_nobodys_only_if_no_node_has_its_handler(api):
     assert [await asked("FindOwner"), await asked("Keep")] == ["OK"] * 2
     statuses["n2"] = replace(statuses["n2"], stores=(("media", ()),))
     assert [await asked("FindOwner"), await asked("Keep")] == ["HANDLER_DISABLED"] * 2
+
+
+async def test_i14_keep_in_a_recorded_bucket_needs_its_handler(api):
+    row = HandlerStores("media", (StoreRecord("media", "here", "s3:/media/media", ""),), 1)
+    api.gateway.apply(RecordStores(api.gateway.clock_ms, "", "", (row,)))
+    api.bucket.prefixes = []
+    asked = partial(Caller(api.channel, "admin").reason, place={"root": "s3://media", "path": "ours/named"})
+    assert [await asked("FindOwner"), await asked("Keep")] == ["OK", "HANDLER_DISABLED"]
 
 
 @pytest.mark.parametrize("name", ["named", DRAWN])
