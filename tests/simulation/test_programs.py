@@ -66,6 +66,14 @@ def test_i14_a_name_erases_only_its_own_keep(oracle, violations, name, ends_all,
     assert len(violations) == is_kept
 
 
+@pytest.mark.parametrize(("name", "is_kept"), [("a", False), ("b", True)])
+def test_i14_keep_without_a_lease_is_erased_with_the_one_that_it_renews(oracle, violations, name, is_kept):
+    oracle.confirmations += [Intent("a", [PHOTO], 1, 2), Intent("its path", [PHOTO], 3, 4, renews=True)]
+    oracle.erasures.append(Intent(name, [PHOTO], 5, 6))
+    oracle.removed(PHOTO)
+    assert len(violations) == is_kept
+
+
 @pytest.mark.parametrize(
     ("backup_ns", "is_committed", "is_kept"), [(3, False, True), (1, False, False), (1, True, True)]
 )

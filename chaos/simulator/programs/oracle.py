@@ -43,6 +43,8 @@ class Intent:
     answered_ns: float = math.inf
     ends_all: bool = False
     """Whether this erasure may end the keeps of other names."""
+    renews: bool = False
+    """Whether this confirmation has no lease. It then renews an earlier keep of its thing, under that one's name."""
     may_be_undone: bool = False
     outlasts_restore: Callable[[], bool] = lambda: False
 
@@ -206,10 +208,13 @@ class ApplicationOracle:
         return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, held)]
 
     def _must_exist(self, thing: str) -> bool:
-        erasures = _about(thing, self.erasures)
+        erasures, keeps = _about(thing, self.erasures), _about(thing, self.confirmations)
+
+        def may_end(erasure: Intent, keep: Intent) -> bool:
+            return erasure.ends_all or any(erasure.name == each.name for each in (keeps if keep.renews else [keep]))
+
         return thing in self.committed or any(
-            _follows(keep, [each for each in erasures if each.ends_all or each.name == keep.name])
-            for keep in _about(thing, self.confirmations)
+            _follows(keep, [each for each in erasures if may_end(each, keep)]) for keep in keeps
         )
 
     def _may_stay(self, thing: str) -> bool:

@@ -153,7 +153,7 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
     oracle, lease, sent_ns = program.oracle, held.lease, program.now_ns
     if lease and lease.lost.is_given_back:
         return await held.keep()
-    intent = Intent(lease.resource if lease else str(held), block.things, sent_ns)
+    intent = Intent(lease.resource if lease else str(held), block.things, sent_ns, renews=not lease)
     if lease:
         intent.outlasts_restore = lambda: (
             program.troubled_until_ns < sent_ns or (is_maker and lease.generation in oracle.lost_tokens)
