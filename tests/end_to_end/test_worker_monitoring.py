@@ -89,7 +89,7 @@ async def test_console_notice_links_to_absent_host(local, tmp_path):
     async with lacking_workers(local), chromium(tmp_path / "profile") as browser:
         await until_only_the_leader_reports(local)
         await browser.open(f"http://{local.nodes['n2'].http}/")
-        await browser.sees("Cleanups wait for a worker")
+        await browser.sees("scratch has no worker for 1 cleanup")
         await browser.at('//div[contains(p, "scratch")]/a', "click")
         await browser.sees(ABSENT)
         await browser.click("Show all handlers")

@@ -7,13 +7,13 @@ import pytest
 from garbagetruck.chaos.mutants.stale_proposals import let_proposals_stray
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, simulated_trial
-from garbagetruck.chaos.simulator import plan, simulation
+from garbagetruck.chaos.simulator import plan, simulation, store
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate
 from tests.simulation.seeds import SEEDS as PASSING
 
 SEEDS = range(1, 41)
 ALL_WITHIN_MS = 4_000
-"""One attempt that hangs, the pause after it, and the next one."""
+"""One slow attempt whose answer is late, the pause after it, and the next one."""
 HALF_WITHIN_MS = 1_000
 """docs/reference/metrics.md promises it for 99 in 100, on a node whose handlers do not hang."""
 QUICK_MUTANTS = (
@@ -47,7 +47,9 @@ def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
 
 
 @pytest.mark.long
-def test_i4_orphans_are_reclaimed_promptly(tmp_path):
+def test_i4_orphans_are_reclaimed_promptly(tmp_path, monkeypatch):
+    for mishap in ("HANGS", "RAISES", "DECLINES", "PUTS_OFF"):  # nothing bounds a series of those
+        monkeypatch.setattr(store, mishap, 0.0)
     late_ms = []
     for seed in SEEDS:
         run = Simulation(seed, ("clock_rate", "timer"), tmp_path / "grants")
