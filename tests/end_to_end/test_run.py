@@ -172,7 +172,7 @@ def test_refusal_lists_the_choices(bench, cluster, folder):
 def test_signal_state_is_inherited(bench, wrapper):
     caller = [
         "import os, signal as s, sys",
-        "for each in s.SIGPIPE, s.SIGXFSZ: s.signal(each, s.SIG_DFL)",
+        "for each in s.SIGPIPE, s.SIGXFSZ, s.SIGINT, s.SIGQUIT: s.signal(each, s.SIG_DFL)",
         "for each in s.SIGCHLD, s.SIGHUP, s.SIGTERM, s.SIGUSR1: s.signal(each, s.SIG_IGN)",
         "s.pthread_sigmask(s.SIG_SETMASK, [s.SIGCHLD, s.SIGINT, s.SIGALRM])",
         "os.execvp(sys.argv[1], sys.argv[1:])",
