@@ -10,10 +10,10 @@ import pytest
 
 import garbagetruck
 from tests.cluster_fixtures.local import LocalCluster
-from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
 from tests.support.waiting import eventually
 
-VERSIONS = {"afb48807": "0.1.0", "9c829873": "0.3.0", "23adda1e": "0.4.0"}
+VERSIONS = {commit: each.version for commit, each in RELEASES.items() if each.level >= 7}
 WITHOUT_TICKETS = {"0.1.0", "0.3.0"}
 WRITERS = 4
 DAY_S = 86_400.0

@@ -578,7 +578,14 @@ NEW_IN_0_4 = [
     Case("worker previews --kill-after 2s -- true", given=TASK, long=True),
     Case("worker s --root host --trash 7d --free-space-min 1MB", given=TASK, masked=("trash_until_at",), long=True),
 ]
-RELEASES = {"9c829873": CASES_OF_0_3, "23adda1e": CASES_OF_0_3 + NEW_IN_0_4}
+NEW_IN_0_5 = [
+    *_variants("cleanup resume --end-wait --yes"),
+]
+RELEASES = {
+    "9c829873": CASES_OF_0_3,
+    "23adda1e": CASES_OF_0_3 + NEW_IN_0_4,
+    "f422cee9": CASES_OF_0_3 + NEW_IN_0_4 + NEW_IN_0_5,
+}
 """The cases in each release's record."""
 
 

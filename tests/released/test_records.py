@@ -15,13 +15,14 @@ from typer.testing import CliRunner
 
 import garbagetruck
 from garbagetruck.cli.app import app
+from tests.cluster_fixtures.releases import RELEASES
 from tests.released.records import database, machine_of_node, node_with, state_of, states_of_copy
 from tests.support.one_node import prepared, running, until_cleaned
 
-LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8, "23adda1e": 9}
+LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8, "23adda1e": 9, "f422cee9": 10}
 """The highest feature level in each record's log. Level 6 adds only restores, which no record has."""
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/node.tgz"))
-assert {record.name for record in RECORDS} == LEVELS_USED.keys()
+assert {record.name for record in RECORDS} == LEVELS_USED.keys() == RELEASES.keys()
 pytestmark = pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
 
 
