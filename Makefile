@@ -14,15 +14,17 @@ PYTEST :=
 
 RUNTIME := $(VENV)/.runtime-installed
 DEVELOPMENT := $(VENV)/.dev-installed
+FIXED_DISK := $(VENV)/.fixed-disk
 PROGRAMS := $(VENV)/programs/.installed
 NODE_PACKAGES := $(VENV)/node/.installed
+COMPILED := $(VENV)/.compiled
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 
 # Tests start hundreds of processes. Many containers set this variable, and each process would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick up bench chaos disaster format format-check lint types imports proto proto-lint generated \
+.PHONY: help demo test quick long up bench chaos disaster format format-check lint types imports proto proto-lint generated \
 	reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
@@ -56,7 +58,8 @@ disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored
 
 # Installation and static checks run side by side. The tests then have the machine to themselves. Their seed is fixed,
 # so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
-STATIC_CHECKS = $(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports generated
+STATIC_CHECKS = $(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports generated \
+	$(COMPILED)
 test: export GARBAGETRUCK_TEST_SEED ?= 1
 test: export PYTHONHASHSEED ?= 1
 test: ## every check, and every test but the long ones; what CI calls
@@ -67,6 +70,10 @@ test: ## every check, and every test but the long ones; what CI calls
 quick: ## the static checks, and the tests that are quick by their recorded durations
 	+@$(STATIC_CHECKS)
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
+
+# One at a time, because many of them start clusters. `make chaos` runs the same.
+long: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## the long tests, and the randomized ones with a new seed
+	$(BIN)/python -m pytest -m "(long or randomized) and not deploy" $(PYTEST)
 
 format: $(DEVELOPMENT) $(PROGRAMS) ## rewrite the code in the project's format
 	$(BIN)/ruff check --quiet --select I --fix .
@@ -100,8 +107,8 @@ proto-lint: $(DEVELOPMENT) $(PROGRAMS) ## format and lint of the API, and that i
 generated: $(DEVELOPMENT) ## is the generated code what its source gives
 	$(BIN)/python tools/generate_proto.py --check
 
-# Four workers for two cores, because many tests wait. Tests that start clusters share one worker (tests/conftest.py),
-# so that clusters do not starve each other. Simulations run at a low priority.
+# Four workers for two cores, because many tests wait. Tests that start clusters of three nodes share one worker
+# (tests/conftest.py), so that the clusters do not starve each other. Simulations run at a low priority.
 PYTEST_ALL = $(BIN)/python -m pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder -m "not long" $(PYTEST)
 pytest: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## every test but the long ones
 	$(PYTEST_ALL)
@@ -138,11 +145,22 @@ $(RUNTIME): requirements.txt deploy/requirements-build.txt pyproject.toml | $(BI
 	$(PIP_INSTALL) --no-build-isolation --editable .
 	@touch $@
 
-$(DEVELOPMENT): tests/requirements.txt
+# Every Python that a test starts shall see a disk of a fixed size.
+$(FIXED_DISK): tests/fixed_disk.py | $(BIN)/python
+	@site="$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')" && cp $< "$$site" \
+		&& echo 'import os; "FIXED_DISK_DEVICES" in os.environ and __import__("fixed_disk").install()' >"$$site/fixed_disk.pth"
+	@touch $@
+
+$(DEVELOPMENT): tests/requirements.txt | $(FIXED_DISK)
 $(VENV)/.deploy-installed: tests/deploy/requirements.txt
 $(VENV)/.bench-installed: cli/bench/requirements.txt
 $(VENV)/.%-installed: $(RUNTIME)
 	$(PIP_INSTALL) --requirement $(filter %.txt,$^)
+	@touch $@
+
+# In a new checkout, each worker would compile all tests and libraries at once. This does it once, beside mypy.
+$(COMPILED): $(DEVELOPMENT)
+	@$(BIN)/python -m pytest --collect-only -m "not long" >/dev/null 2>&1 || true
 	@touch $@
 
 # A failure is no error here: tests use the machine's own programs, or say what they left out (tests/programs.py).

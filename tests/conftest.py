@@ -4,30 +4,38 @@ Duty: fixtures and settings that know nothing of the product. It must not know: 
 """
 
 import gc
+import importlib.metadata
 import logging
 import os
 import secrets
+import shutil
 import signal
 import socket
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
 import structlog
+import typer.testing
 import xdist
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
 from garbagetruck.base.forking import turn_fork_handlers_off
-from tests import durations
+from tests import durations, fixed_disk
 from tests.programs import LEFT_OUT
 
 turn_fork_handlers_off()  # as in a node; the tests import gRPC before a client connects
 
 # Before any other conftest imports one of them: pytest shall explain failed assertions in shared modules as well.
-pytest.register_assert_rewrite("tests.support", "tests.unit.machine.promises")
+pytest.register_assert_rewrite(
+    "tests.support", *(f"tests.unit.machine.{each}" for each in ("promises", "replicas", "upgrades"))
+)
 
 # A shell that starts the tests in the background has them ignore Ctrl-C, and with them every command that they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -36,11 +44,31 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # A pytest that a test starts would delete the temporary folders of earlier runs at its end, which can take minutes.
 os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -o tmp_path_retention_count=1000000"
 
+# The runner would build all commands anew for each call, which costs more than most calls.
+typer.testing._get_command = cache(typer.testing._get_command)
+
+
+@cache
+def _entry_points(_search_path, entry_points=importlib.metadata.entry_points, **selection):
+    return entry_points(**selection)
+
+
+# Each node looks for plug-ins in the metadata of every package. A test that adds one changes the search path.
+importlib.metadata.entry_points = lambda **selection: _entry_points(tuple(sys.path), **selection)
+
 SEED_VARIABLE = "GARBAGETRUCK_TEST_SEED"
 
 _TESTS = Path(__file__).parent
+_FAILED = pytest.StashKey[bool]()
+_YOUNG_OBJECTS_MAX = 20_000
+"""With the default of 700, the garbage collector takes a good part of the tests' time."""
 _ORDER = ("end_to_end", "deploy", "hosts", "integration", "contract", "released", "simulation", "architecture", "unit")
 """Tests that wait start first. Short ones that only compute come last, and keep every core busy to the end."""
+_WITH_ONE_NODE = {
+    *("test_client_contract", "test_client_transport", "test_comebacks"),
+    *("test_node_client", "test_node_temporary", "test_serve"),
+}
+"""These end-to-end tests start no cluster that could lose its leader, so they need not wait for those that do."""
 
 # The machine that runs the tests may be busy, so that no example has a deadline; a failure prints how to repeat it.
 settings.register_profile(
@@ -96,7 +124,14 @@ def _logging_as_it_was(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def pytest_addoption(parser):
-    parser.addoption("--record-durations", action="store_true", help="write the slow tests into tests/durations.txt")
+    parser.addoption("--record-durations", action="store_true", help="write each test's time into tests/durations.txt")
+
+
+def pytest_configure(config):
+    if fixed_disk.VARIABLE not in os.environ:  # a worker has the fixed disk from its start
+        folders = Path(tempfile.gettempdir()), Path(config.getoption("basetemp") or _TESTS).absolute().parent
+        os.environ[fixed_disk.VARIABLE] = " ".join(str(each.stat().st_dev) for each in folders)
+        fixed_disk.install()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -107,6 +142,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(_YOUNG_OBJECTS_MAX)
         gc.enable()
 
 
@@ -116,9 +152,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     parts = {path: path.relative_to(_TESTS).with_suffix("").parts for path in {item.path for item in items}}
     # The users of the shared cluster follow each other, because it costs processor time even while idle.
     items.sort(key=lambda item: (_ORDER.index(parts[item.path][0]), "_shared_cluster" in item.fixturenames))
-    slow = durations.recorded()
+    recorded = durations.recorded()
     for item in items:
-        if durations.is_slow(item.nodeid, slow):
+        if durations.is_slow(item.nodeid, recorded):
             item.add_marker("slow")
         if parts[item.path][0] == "hosts":  # only `make deploy-check` runs them
             item.add_marker("long")
@@ -129,16 +165,29 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(_group(parts[item.path])))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    """Empty the folder of a test that has passed. The folders of all tests together would take 11 GiB."""
+    report = yield
+    item.stash[_FAILED] = item.stash.get(_FAILED, False) or report.failed
+    if call.when == "teardown" and not item.stash[_FAILED] and (folder := item.funcargs.get("tmp_path")):
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(exist_ok=True)  # so that no later test gets the same path
+    return report
+
+
 def pytest_sessionfinish(session):
     if session.config.getoption("record_durations") and not xdist.is_xdist_worker(session):
         reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-        durations.record(each for reports in reporter.stats.values() for each in reports)
+        durations.record(durations.measured(chain(*reporter.stats.values())))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
-    """Name the programs that were missing, after all other summaries."""
+    """Say where the time went, and name the programs that were missing, after all other summaries."""
     results = yield
+    if measured := durations.measured(chain(*terminalreporter.stats.values())):
+        terminalreporter.line(f"The tests' time: {durations.by_folder(measured)}")
     reasons = (report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
     if missing := Counter(reason.partition(LEFT_OUT)[2] for reason in reasons if LEFT_OUT in reason):
         terminalreporter.section("LEFT OUT, because programs are missing")
@@ -150,6 +199,8 @@ def pytest_terminal_summary(terminalreporter):
 
 def _group(parts: tuple[str, ...]) -> str:
     match parts[0]:
+        case "end_to_end" if parts[1] in _WITH_ONE_NODE:
+            return "clients"
         case "end_to_end" | "deploy" | "hosts":  # two clusters on two cores starve each other
             return "clusters"
         case "contract" | "released":  # they share a PostgreSQL server

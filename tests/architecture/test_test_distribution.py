@@ -1,12 +1,14 @@
 """What running the tests in several workers relies on."""
 
 import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from tests import durations
+from tests import durations, fixed_disk
 from tests.architecture.checkout import ROOT
 
 
@@ -17,6 +19,7 @@ def test_the_test_runner_honours_groups(request: pytest.FixtureRequest) -> None:
     assert request.node.nodeid.endswith("@distribution")
 
 
+@pytest.mark.long
 def test_every_collection_finds_the_same_tests() -> None:
     """Each worker collects for itself, and none runs if two disagree: no test's name may hold the time or chance."""
 
@@ -30,15 +33,37 @@ def test_every_collection_finds_the_same_tests() -> None:
     assert [name for name, again in zip(first, second, strict=True) if name != again] == []
 
 
-def test_record_of_durations_keeps_only_slow_tests(tmp_path):
-    def report(name, seconds):
-        return pytest.TestReport(name, ("", 0, ""), {}, "passed", None, "call", duration=seconds)
+def test_record_of_durations_has_every_test_but_the_long_ones(tmp_path):
+    def report(name, seconds, *marks):
+        return pytest.TestReport(name, ("", 0, ""), dict.fromkeys(marks, 1), "passed", None, "call", duration=seconds)
 
     path, other = (
         tmp_path / "durations.txt",
-        "tests/architecture/test_test_distribution.py::test_the_test_runner_honours_groups",
+        f"tests/architecture/{Path(__file__).name}::test_the_test_runner_honours_groups",
     )
-    path.write_text(f"{other} 3.00\ntests/gone.py::test_gone 3.00\na.py::test_now_quick 3.00\n")
-    ran = {"a.py::test_now_quick": 0.01, "a.py::test_slow[a b]@group": 1.0, "a.py::test_slow[c]@group": 3.0}
-    durations.record([report(*each) for each in ran.items()], path)
-    assert durations.recorded(path) == {other: 3.0, "a.py::test_slow": 2.0}
+    path.write_text(f"3.00 1 {other}\n3.00 1 tests/gone.py::test_gone\n3.00 1 a.py::test_now_quick\n")
+    ran = [
+        report("a.py::test_now_quick", 0.01),
+        report("a.py::test_slow[a b]@group", 1.0),
+        report("a.py::test_slow[c]@group", 3.0),
+        report("a.py::test_slow[large]@group", 90.0, "long"),
+        report("tests/end_to_end/b.py::test_quick", 0.01),
+    ]
+    durations.record(durations.measured(ran), path)
+    recorded = durations.recorded(path)
+    assert {name: (*each, durations.is_slow(name, recorded)) for name, each in recorded.items()} == {
+        other: (3.0, 1, True),
+        "a.py::test_now_quick": (0.01, 1, False),
+        "a.py::test_slow": (4.0, 2, True),
+        "tests/end_to_end/b.py::test_quick": (0.01, 1, True),
+    }
+
+
+def test_every_process_sees_the_fixed_disk(tmp_path):
+    """Also one with a search path of its own, as a release's code has."""
+    program = "import shutil; print(*shutil.disk_usage('.')[::2])"
+    said = subprocess.check_output([sys.executable, "-I", "-c", program], cwd=tmp_path, text=True)
+    fixed = (fixed_disk.TOTAL_BYTES, fixed_disk.FREE_BYTES)
+    assert shutil.disk_usage(tmp_path)[::2] == fixed
+    assert tuple(map(int, said.split())) == fixed, "make installs it into .venv: run `make pytest` once"
+    assert shutil.disk_usage("/proc").total == 0, "another file system is real"

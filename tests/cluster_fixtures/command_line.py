@@ -6,12 +6,9 @@ Duty: run `garbagetruck` against a test's cluster. It must not know: what a test
 import json
 import os
 import sys
-from functools import cache
 from typing import Any
-from unittest.mock import patch
 
-from typer.main import get_command
-from typer.testing import CliRunner, Result
+from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
 from tests.cluster_fixtures.local import LocalCluster
@@ -19,8 +16,6 @@ from tests.support.waiting import until
 
 GARBAGETRUCK = [sys.executable, "-c", "from garbagetruck.cli.main import main; main()"]
 """For a process of its own."""
-
-_command_of = cache(get_command)
 
 
 def environment(cluster: LocalCluster) -> dict[str, str]:
@@ -37,14 +32,9 @@ class Line:
         endpoints = cluster.nodes[only].api if only else cluster.endpoints
         self._runner = CliRunner(env=environment(cluster) | {"GARBAGETRUCK_ENDPOINTS": endpoints})
 
-    def _invoke(self, arguments: list[str]) -> Result:
-        # The runner would build all commands anew for each call, which costs more than the call.
-        with patch("typer.testing._get_command", _command_of):
-            return self._runner.invoke(app, arguments)
-
     def __call__(self, line: str, *arguments: str, exits: int | None = 0) -> tuple[str, str]:
         """What it said on standard output and standard error. `exits` None: any code will do."""
-        ran = self._invoke([*line.split(), *arguments])
+        ran = self._runner.invoke(app, [*line.split(), *arguments])
         assert exits in (None, ran.exit_code), f"{line}: {ran.exit_code}\n{ran.output}\n{ran.exception!r}"
         return ran.stdout, ran.stderr
 
@@ -57,7 +47,7 @@ class Line:
 
         def asked() -> bool:
             nonlocal said
-            ran = self._invoke(["status", *arguments])
+            ran = self._runner.invoke(app, ["status", *arguments])
             said = ran.stdout
             return ran.exit_code == 0
 

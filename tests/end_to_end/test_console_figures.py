@@ -7,7 +7,6 @@ import aiohttp
 from tests.support.waiting import eventually
 
 CELLS = (r"[0-9.]+ .iB free</td>", r"MiB of [0-9.]+ .iB</td>")
-"""On a machine whose disk is nearly full, a warning above the table names the free space, too."""
 
 
 async def test_page_shows_disk_and_memory_per_member(shared):

@@ -1,7 +1,6 @@
 """One whole node in this process, the only member of its cluster, driven through its real gRPC port."""
 
 import asyncio
-import shutil
 import threading
 from pathlib import Path
 
@@ -126,7 +125,6 @@ async def test_low_disk_refuses_acquire_but_not_renewal(place: Place) -> None:
             lease = await truck.acquire("kept", holder="tests", ttl=600.0)
             other = await truck.acquire("other", holder="tests", ttl=600.0)
     alarm_bytes = 1_099_511_627_776
-    assert shutil.disk_usage(place.folder).free < alarm_bytes, "this test needs a disk with less than a TiB free"
     async with running(place, bootstrap=False, free_bytes_alarm=alarm_bytes) as node:
         await node.become_ready()
         async with garbagetruck.connect(place.api, timeout=30) as truck, asyncio.timeout(20):
