@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+from garbagetruck.cluster.machine import brakes, kinds
+
 
 async def _nothing(*_):
     return None
@@ -19,7 +21,21 @@ def _only_the_leaf(shown, trusted):
     return Chain((link_of(shown[0], is_trusted=shown[0] in trusted),))
 
 
+def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.note_expiry):
+    note_expiry(state, lease, kinds.of(state, lease) if state.features.departures else kind)
+
+
 MUTANTS = {
+    "an-older-lease-asks-its-resource-too-late": (
+        "cluster.machine.brakes.note_expiry",
+        _reading_the_kind_late,
+        "released/test_random_upgrades.py",
+    ),
+    "a-released-level-gets-a-new-rule": (
+        "cluster.machine.comebacks.note_absence",
+        lambda *_, **__: None,
+        "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
+    ),
     "a-silent-holder-passes-for-exited": (
         "cluster.machine.departures.is_closed",
         lambda *_: True,

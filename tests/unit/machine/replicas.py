@@ -49,7 +49,7 @@ class Replicas:
         self.sequence += 1
         batch = Batch(LEVEL_NEWEST, epoch, at_ms, PROPOSER, self.sequence, operations, self.unix_ms)
         owed, digest = self._owed(), self.leader.digest()
-        applied = self._write_bytes(codec.encode_batch(batch))
+        applied = self._write_bytes(self._encoded(batch))
         if applied.refused is not None:
             assert self.leader.digest() == digest, "I11: a refused batch changes nothing, not even the clock"
             return applied
@@ -60,12 +60,12 @@ class Replicas:
         integrity.check(self.leader)
         return applied
 
-    def restore(self) -> None:
+    def restore(self, succession: Succession | None = None) -> None:
         """Begin the next incarnation on every machine."""
         self.promises.restored(self.leader.clock_ms)
-        incarnation = self.leader.incarnation + 1
+        succession = succession or Succession(self.leader.incarnation + 1, (FOUNDER,), source="a test")
         for machine in (self.leader, self.twin, self.without_refusals, *self.late):
-            begin_incarnation(integrity.state_of(machine), Succession(incarnation, (FOUNDER,), source="a test"))
+            begin_incarnation(integrity.state_of(machine), succession)
             assert machine.digest() == self.leader.digest(), "I3: one state, restored in two ways"
         self._note_asked_again()
         integrity.check(self.leader)
@@ -77,6 +77,9 @@ class Replicas:
     def add_late_machine(self) -> None:
         self.late.append(integrity.restored(self.leader))
         assert self.late[-1].digest() == self.leader.digest()
+
+    def _encoded(self, batch: Batch) -> bytes:
+        return codec.encode_batch(batch)
 
     def _write_bytes(self, payload: bytes) -> Applied:
         applied = self.leader.apply(payload)
@@ -93,7 +96,7 @@ class Replicas:
             for operation, outcome in zip(batch.operations, applied.outcomes, strict=True)
             if not isinstance(outcome, Refused)
         ]
-        said = self.without_refusals.apply(codec.encode_batch(replace(batch, operations=tuple(kept))))
+        said = self.without_refusals.apply(self._encoded(replace(batch, operations=tuple(kept))))
         assert said.outcomes == tuple(each for each in applied.outcomes if not isinstance(each, Refused))
         assert self.without_refusals.digest() == self.leader.digest(), "I11: a refusal left a trace"
 

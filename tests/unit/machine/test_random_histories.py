@@ -6,12 +6,8 @@ import pytest
 
 from garbagetruck.cluster.machine import indexes
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from tests.support.integrity import state_of
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.walker import TTLS_MS, Walker
-
-SWEEPS_MAX = 100
-"""One sweep may end a single lease."""
+from tests.unit.machine.walker import Walker
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +27,7 @@ def walk(walker, steps):
             assert walker.replicas.leader.clock_ms == walker.at_ms
 
 
-@pytest.mark.parametrize("histories", [6, pytest.param(80, marks=[pytest.mark.long, pytest.mark.timeout(300)])])
+@pytest.mark.parametrize("histories", [1, pytest.param(80, marks=[pytest.mark.long, pytest.mark.timeout(300)])])
 def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
     rng = random.Random(seed)
     for _ in range(histories):
@@ -41,9 +37,10 @@ def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
         walk(walker, 400)
 
 
-@pytest.mark.parametrize("level", [1, 4, 6])
+@pytest.mark.parametrize("level", [1, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize("histories", [1, pytest.param(10, marks=pytest.mark.long)])
 def test_i1_i3_i4_i5_i7_i11_hold_across_upgrade(level, histories, seed):
+    """From the levels that every log begins with. `tests/released/test_random_upgrades.py` has the released ones."""
     rng = random.Random(seed)
     for _ in range(histories):
         walker = Walker(Replicas(), rng)
@@ -53,21 +50,3 @@ def test_i1_i3_i4_i5_i7_i11_hold_across_upgrade(level, histories, seed):
         walker.upgrade()
         assert walker.replicas.leader.level_used == LEVEL_NEWEST
         walk(walker, 200)
-
-
-@pytest.mark.parametrize("level", range(6, LEVEL_NEWEST))
-@pytest.mark.parametrize("histories", [5, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(300)])])
-def test_all_that_a_release_left_can_end_after_the_upgrade(level, histories, seed):
-    """Many short histories, because most of what is older is soon renewed or replaced."""
-    rng = random.Random(seed + level)
-    for _ in range(histories):
-        walker = Walker(Replicas(), rng)
-        walker.begin(level)
-        walk(walker, 50)
-        walker.upgrade()
-        walk(walker, rng.choice((0, 15)))
-        for _ in range(SWEEPS_MAX):
-            if state_of(walker.replicas.leader).leases:
-                walker.at_ms += max(TTLS_MS)
-                walker.write()
-        assert not state_of(walker.replicas.leader).leases

@@ -152,6 +152,7 @@ class Walker:
         self.epoch = 1
         self.drawn = 0
         self.level = LEVEL_NEWEST
+        self.operations = OPERATIONS
 
     def begin(self, level: int = LEVEL_NEWEST) -> None:
         """Found a cluster whose members read no more than `level`, until `upgrade`."""
@@ -175,7 +176,8 @@ class Walker:
 
     def step(self) -> None:
         """One batch of up to four operations; now and then a new leader, or a machine restored from a snapshot."""
-        operations = [self.draft(self.rng.choice(OPERATIONS)) for _ in range(self.rng.choice((0, 0, 1, 1, 2, 4)))]
+        count = self.rng.choice((0, 0, 1, 1, 2, 4))
+        operations = [self.draft(self.rng.choice(self.operations)) for _ in range(count)]
         if self.rng.random() < 0.03:
             self.epoch += 1
             operations.insert(0, EnterEpoch(f"n{self.epoch}"))
