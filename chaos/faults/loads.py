@@ -9,6 +9,7 @@ import itertools
 import resource
 import secrets
 import socket
+import time
 from abc import abstractmethod
 from collections import Counter
 from contextlib import suppress
@@ -92,6 +93,7 @@ class Batches(Load):
     def __init__(self, callers: int, *, total: int = 0, label_bytes: int = 0) -> None:
         super().__init__(f"{callers} callers of BatchAcquire with {BATCH} items", callers)
         self.granted = 0
+        self.calls_ms: list[float] = []
         self._total = total
         labels = {f"label-{start}": PLACEHOLDER * 15 for start in range(0, label_bytes, 240)}
         items = (
@@ -110,7 +112,9 @@ class Batches(Load):
         acquire: Any = channel.unary_unary("/garbagetruck.v1.LeaseService/BatchAcquire")
         while not 0 < self._total <= self.granted:
             request = self._template.replace(PLACEHOLDER.encode(), secrets.token_hex(len(PLACEHOLDER) // 2).encode())
+            began_s = time.monotonic()
             answer = lease_pb2.BatchAcquireResponse.FromString(await acquire(request, timeout=CALL_S))
+            self.calls_ms.append(1_000 * (time.monotonic() - began_s))
             refused = [each.error for each in answer.results if each.HasField("error")]
             self.granted += BATCH - len(refused)
             if refused:

@@ -1,7 +1,9 @@
 """Scenarios in which others load the cluster, while 100 sessions must lose nothing and the leader must stay."""
 
 import asyncio
+import math
 import shlex
+import statistics
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass
@@ -26,7 +28,9 @@ from garbagetruck.chaos.stage import Stage, set_up_namespace
 from garbagetruck.chaos.workload import sessions
 from garbagetruck.client.truck import connect
 
-RENEWAL_MS_P99_MAX = 500
+RENEWAL_BATCHES_P99_MAX = 6
+"""Under load, a renewal may take as long as so many full batches took on the same cluster without it."""
+TIMED_BATCHES = 5
 EFFECT_S_MAX = 240.0
 """How long a load may take to show its effect."""
 EVENT_BYTES_MIN = 40
@@ -97,6 +101,12 @@ class LoadTest:
     process: sessions.SessionProcess
     timed: bool = True
 
+    async def time_a_batch(self) -> float:
+        """Return the median milliseconds of a lone caller's batch, which shows how fast this machine is today."""
+        batches = Batches(1, total=TIMED_BATCHES * BATCH)
+        await self.until_effect(batches)
+        return statistics.median(batches.calls_ms or [math.inf])
+
     async def until_effect(self, load: Fault) -> None:
         async with self.stage.under(load, recovers=False):
             await self.stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
@@ -109,6 +119,7 @@ class LoadTest:
     async def measured(self, load: Fault) -> AsyncIterator[None]:
         """Run the body under a load, which lasts for the plan's duration, until its effect, and for a heartbeat."""
         stage, loop = self.stage, asyncio.get_running_loop()
+        batch_ms = await self.time_a_batch() if self.timed else 0.0
         term = await stage.term()
         await self.process.heartbeats(reset=True)
         async with stage.under(load):
@@ -120,9 +131,10 @@ class LoadTest:
         changes = await stage.term() - term
         stage.report(**asdict(seen), leader_changes=changes)
         if self.timed:
+            bound = f"{RENEWAL_BATCHES_P99_MAX} lone batches of {batch_ms:.0f} ms"
             stage.check(
-                f"the p99 of {seen.renewals} renewals is under {RENEWAL_MS_P99_MAX} ms: {seen.renewal_ms_p99} ms",
-                holds=seen.renewal_ms_p99 < RENEWAL_MS_P99_MAX,
+                f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
+                holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * batch_ms,
             )
             stage.check(f"the leader stays; new terms: {changes}", holds=not changes)
 

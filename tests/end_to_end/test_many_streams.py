@@ -2,8 +2,10 @@
 
 import asyncio
 import itertools
+import os
 import sys
 import time
+from contextlib import asynccontextmanager
 
 import psutil
 import pytest
@@ -13,12 +15,14 @@ from garbagetruck.base.batching import batched
 from garbagetruck.client.session.stream import NO_ROOM_S
 from garbagetruck.v1 import lease_pb2, lease_pb2_grpc, session_pb2, session_pb2_grpc
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
+from tests.support.waiting import eventually
 
 SESSIONS = 10_000
 STREAMS_MAX = 5_000
 SESSIONS_PER_CONNECTION = 50
 TTL_MS = 10_000
 MEASURED_S = 40
+COST_FACTOR_MAX = 3
 
 
 async def open_sessions(channel, ids):
@@ -58,43 +62,52 @@ async def retry(groups):
         await asyncio.gather(attach(*group), asyncio.sleep(NO_ROOM_S / len(groups)))
 
 
-async def cost(node):
-    """Its share of a core, and its memory in MiB."""
-    before = sum(node.cpu_times()[:2])
+async def costs(*processes):
+    """Each one's share of a core during the same seconds, and its memory in MiB."""
+    nodes = [psutil.Process(each.pid) for each in processes]
+    before = [sum(each.cpu_times()[:2]) for each in nodes]
     await asyncio.sleep(MEASURED_S)
-    return (sum(node.cpu_times()[:2]) - before) / MEASURED_S, node.memory_info().rss / 2**20
+    return [
+        ((sum(each.cpu_times()[:2]) - used_s) / MEASURED_S, each.memory_info().rss / 2**20)
+        for each, used_s in zip(nodes, before, strict=True)
+    ]
 
 
-@pytest.mark.long
-@pytest.mark.timeout(400)
-async def test_ten_thousand_sessions_are_cheap_and_delay_no_stop(tmp_path):
-    planned = lay_out_one_node(tmp_path)
+@asynccontextmanager
+async def node_with_sessions(folder):
+    """Yields its process, and each connection with its sessions. A stop that waited for streams would time out."""
+    planned = lay_out_one_node(folder)
     command = [sys.executable, "-m", "garbagetruck.cluster.node", "--config", planned.config, "--bootstrap"]
     options = [("grpc.use_local_subchannel_pool", 1)]
-    with ready_node(command, tmp_path / "log") as process:
+    with ready_node(command, folder / "log", os.environ | {"GARBAGETRUCK_NODE_DRAIN_TIMEOUT": "10m"}) as process:
         channels = [aio.insecure_channel(planned.api, options) for _ in range(SESSIONS // SESSIONS_PER_CONNECTION)]
-        node, ids, streams = psutil.Process(process.pid), [], []
+        ids = []
         beating = asyncio.create_task(beat(channels[0], ids))
         try:
             await open_sessions(channels[0], ids)
-            cores_before, mib_before = await cost(node)
-            groups = list(zip(channels, batched(ids, SESSIONS_PER_CONNECTION), strict=True))
-            for group in groups:
-                streams += await attach(*group)
-            retrying = asyncio.create_task(retry(groups[STREAMS_MAX // SESSIONS_PER_CONNECTION :]))
-            cores, mib = await cost(node)
-            retrying.cancel()
+            yield process, list(zip(channels, batched(ids, SESSIONS_PER_CONNECTION), strict=True))
             assert not beating.done()
-            assert sum(not each.done() for each in streams) == STREAMS_MAX
             beating.cancel()
-            began_s = time.monotonic()
             process.terminate()
-            await asyncio.to_thread(process.wait)
-            stop_s = time.monotonic() - began_s
+            await eventually(lambda: process.poll() is not None)
         finally:
             beating.cancel()
             await asyncio.gather(beating, *(each.close() for each in channels), return_exceptions=True)
-    print(f"{cores_before:.3f} to {cores:.3f} cores, {mib_before:.0f} to {mib:.0f} MiB, stopped in {stop_s:.2f} s")
-    assert cores - cores_before <= 0.1
-    assert mib - mib_before <= 200
-    assert stop_s < 2
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+async def test_ten_thousand_sessions_are_cheap_and_delay_no_stop(tmp_path):
+    """Two nodes run side by side with the same sessions, and only one has their streams."""
+    async with (
+        node_with_sessions(tmp_path / "plain") as (plain, _),
+        node_with_sessions(tmp_path / "streams") as (streaming, groups),
+    ):
+        streams = [each for group in groups for each in await attach(*group)]
+        retrying = asyncio.create_task(retry(groups[STREAMS_MAX // SESSIONS_PER_CONNECTION :]))
+        (plain_cores, plain_mib), (cores, mib) = await costs(plain, streaming)
+        retrying.cancel()
+        assert sum(not each.done() for each in streams) == STREAMS_MAX
+    print(f"without and with streams: {plain_cores:.3f} and {cores:.3f} cores, {plain_mib:.0f} and {mib:.0f} MiB")
+    assert cores < COST_FACTOR_MAX * plain_cores
+    assert mib < COST_FACTOR_MAX * plain_mib

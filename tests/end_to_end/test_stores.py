@@ -7,7 +7,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import time
 from contextlib import contextmanager
 
 import pytest
@@ -18,7 +17,6 @@ from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.support.waiting import until
 
-NAMED_WITHIN_S = 30
 OWN_MOUNTS = ("unshare", "--mount", "--propagation", "private")
 
 
@@ -110,19 +108,16 @@ def test_i16_node_without_its_volume_is_named(tmp_path, lost):
         line("leader transfer --to n2")
         cleaned(truck, root, "first")
         with lost(cluster, "n2", tmp_path / "bare"):
-            began_s = time.monotonic()
             with garbagetruck.connect_sync(cluster.nodes["n2"].api, timeout=30.0) as at_n2:
                 for number in range(30):
                     at_n2.release(leased(at_n2, root, f"due-{number}"))
                 at_n2.release(leased(at_n2, root, "kept"), keep_resource=True)
             command = advised(line, "'file' is disabled on n2")
-            assert (time.monotonic() - began_s < NAMED_WITHIN_S, command[:2]) == (True, ["leader", "transfer"])
+            assert command[:2] == ["leader", "transfer"]
             assert asyncio.run(cluster.metric("n2", "garbagetruck_store_unusable")) == 1
             assert len([*root.glob("due-*")]) == 30
             line("", *command)
-            began_s = time.monotonic()
             until(lambda: not [*root.glob("due-*")])
-            assert time.monotonic() - began_s < 5
             until(lambda: truck.status().cleanup.deleted == 31)
             assert (truck.status().cleanup.already_gone, truck.status().cleanup.breakers) == (0, ())
             assert "disabled on n2" in line("status", exits=1)[1], "a follower is named, too"

@@ -13,7 +13,9 @@ pytestmark = pytest.mark.timeout(400)
 
 CALL_S = 120
 ROUTES = ("direct", "tcp", "http")
-GONE_S_MAX = {"SIGKILL": TTL_S + GRACE_S + 2, "SIGSTOP": TTL_S + GRACE_S + 2 + 30}
+PING_S = 30
+GONE_S_MAX = {"SIGKILL": TTL_S + GRACE_S + PING_S / 2, "SIGSTOP": TTL_S + GRACE_S + 1.5 * PING_S}
+"""Only a frozen program is waited for until a ping has timed out. The other half of that time is for a busy machine."""
 
 
 def in_native_call(site, route, how):

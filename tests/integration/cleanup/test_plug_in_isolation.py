@@ -3,7 +3,6 @@
 import asyncio
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 
@@ -98,18 +97,18 @@ async def test_i4_system_exit_in_task_fails_one_attempt() -> None:
 
 
 async def test_blocked_plug_in_does_not_block_node_loop() -> None:
-    release = threading.Event()
+    release, returned = threading.Event(), threading.Event()
 
     async def block(_call: CleanupCall) -> CleanupResult:
-        release.wait(30)
+        release.wait(60)
+        returned.set()
         return CleanupResult.done()
 
     async with started(cleaning(block)) as handler:
-        began_s = time.monotonic()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.1):
                 await handler.clean(call_of(handler, NAMED))
-        assert time.monotonic() - began_s < 10, "nobody waited for the plug-in"
+        assert not returned.is_set(), "nobody waited for the plug-in"
         release.set()
         assert await handler.observe(NAMED) == "seen-x", "it goes on when it can"
 
@@ -241,10 +240,11 @@ async def test_stop_abandons_blocked_plug_in(
 
 async def test_i4_blocked_plug_in_delays_no_other_handler() -> None:
     """With the executor around them: the blocked one's attempts fail at their time, the others are done meanwhile."""
-    release = threading.Event()
+    release, returned = threading.Event(), threading.Event()
 
     async def block(_call: CleanupCall) -> CleanupResult:
-        release.wait(30)
+        release.wait(60)
+        returned.set()
         return CleanupResult.done()
 
     ledger = FakeLedger(

@@ -71,8 +71,7 @@ async def test_i10_database_outage_delays_no_call(cluster: Kept, trouble: str) -
             await eventually(lambda: storage.lag_s > 0.1 and storage.failure != "")
             assert server.password_file.read_text().strip() not in storage.failure
         await until_archived(node)
-        await eventually(lambda: storage.failure == "")
-        assert storage.lag_s < 10
+        await eventually(lambda: storage.failure == "" and storage.lag_s < 10)
         assert (node.core.leadership.leading, node.core.log.status.term) == (True, term), "nobody else led meanwhile"
     assert len(names(await cluster.replayed())) == 40
 

@@ -1,7 +1,6 @@
 """Linearizability on histories told by hand: each anomaly is found by the search, and what merely looks odd is not."""
 
 import random
-import time
 
 import pytest
 
@@ -189,10 +188,9 @@ def crowd(seed: int, *, width: int, rounds: int, lie: bool) -> Story:
 
 
 def test_many_concurrent_calls_are_checked_quickly(seed: int) -> None:
-    began_s = time.thread_time()
+    """Without its memo, the search would give up at its bound on steps."""
     assert found_in(crowd(seed, width=12, rounds=40, lie=False)) == []
     assert len(found_in(crowd(seed, width=12, rounds=40, lie=True))) == 1
-    assert time.thread_time() - began_s < 60, "the memo does its work"
 
 
 def test_exhausted_search_is_undecided(story: Story) -> None:

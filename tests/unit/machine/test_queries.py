@@ -1,7 +1,7 @@
 """Reading: pages in order of creation, fair turns for cleanups, numbers that add up, and no trace of having looked."""
 
 import sys
-import time
+import timeit
 
 import pytest
 
@@ -220,16 +220,21 @@ def test_queries_do_not_change_state(log: MachineDriver) -> None:
 
 def test_large_backlog_is_compact_and_fast_to_query(log: MachineDriver) -> None:
     """Its index keeps a name of each, and what is asked for costs what is read."""
-    count = 20_000
-    for start in range(0, count, 1_000):
-        names = [f"r{number}" for number in range(start, start + 1_000)]
+
+    def seconds_to_ask():
+        return min(timeit.repeat(lambda: next(log.machine.waiting("file")["default"]), number=100, repeat=9))
+
+    count, times_s = 4_000, []
+    for start in range(0, count, 100):
+        names = [f"r{number}" for number in range(start, start + 100)]
         granted = log.many(*(log.acquiring(name, cleanup=file(name)) for name in names))
         log.many(log.releasing(*(accepted(each, LeaseGranted).lease.id for each in granted)))
+        if start in (0, count - 100):
+            times_s.append(seconds_to_ask())
     ready = state_of(log.machine).ready
     (held,) = ready.queues("default").values()
     assert log.machine.ready_counts() == {"file": count}
     assert sys.getsizeof(held) + sum(map(sys.getsizeof, held)) < 200 * count
-    began_s = time.thread_time()
-    for _ in range(1_000):
-        assert next(log.machine.waiting("file")["default"]).name == "r0"
-    assert time.thread_time() - began_s < 1.0, "a scan of all of them would take a hundred times as long"
+    assert next(log.machine.waiting("file")["default"]).name == "r0"
+    few_s, many_s = times_s
+    assert many_s < 6 * few_s, "a scan of all of them would take forty times as long"

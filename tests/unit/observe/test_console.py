@@ -278,10 +278,12 @@ async def test_bad_requests_are_refused_and_change_nothing(site):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-async def test_page_takes_under_300_ms_cpu_at_500k_leases(site):
+async def test_page_at_500k_leases_costs_less_than_taking_5k(site):
+    began_s = time.process_time()
     for first in range(0, 550_000, 1_000):
         fill(site, range(first, first + 1_000), holders=10_000)
         gc.freeze()
+    lease_ms = 1_000 * (time.process_time() - began_s) / 550_000
     for first in range(500_000, 550_000, 250):
         site.api.gateway.apply(ReleaseLeases(1_000, "default", tuple(f"l{n}" for n in range(first, first + 250))))
     await site.confirm(await site.get("/do/pause"))
@@ -294,8 +296,8 @@ async def test_page_takes_under_300_ms_cpu_at_500k_leases(site):
         began_s = time.process_time()
         assert (await site.get(path)).status == 200
         spent_ms[path] = round(1_000 * (time.process_time() - began_s))
-    print(spent_ms)
-    assert max(spent_ms.values()) < 300
+    print(spent_ms, f"{lease_ms:.3f} ms for a lease")
+    assert max(spent_ms.values()) < 5_000 * lease_ms
 
 
 async def test_i13_pages_show_trash_deadline(site):
