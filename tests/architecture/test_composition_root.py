@@ -3,11 +3,12 @@
 import ast
 import dataclasses
 import inspect
+import re
 from pathlib import Path
 
 from garbagetruck.cluster.node import compose
 from garbagetruck.cluster.node.world import Clocks, Threads, World
-from tests.architecture.checkout import handwritten_modules, syntax_of
+from tests.architecture.checkout import ROOT, handwritten_modules, syntax_of
 
 ROOT_MODULE = Path("cluster/node/compose.py")
 
@@ -64,6 +65,8 @@ def parts_built_in(syntax):
 
 def test_only_composition_root_builds_parts():
     sources = [path for path in handwritten_modules() if path.parts[0] != "tests" and path != ROOT_MODULE]
+    is_named = re.compile("|".join(rf"{each.rpartition('.')[2]}\b" for each in PARTS)).search
+    sources = [path for path in sources if is_named((ROOT / path).read_text())]
     found = {str(path): parts for path in sources if (parts := parts_built_in(syntax_of(path)))}
     assert found == {}, "build a `Node`, and pass what differs in its `World`"
 

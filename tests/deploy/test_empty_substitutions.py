@@ -14,7 +14,7 @@ from tests.programs import program
 PRINTED = {
     f"{path}:{number}": found[1]
     for path, text in committed_texts()
-    if path.parts[0] != "tests"
+    if path.parts[0] != "tests" and "$(garbagetruck docs " in text
     for number, line in enumerate(text.splitlines(), 1)
     if (found := re.fullmatch(r"(?:\$|//|#)?\s*(.*\$\(garbagetruck docs .*)", line))
 }

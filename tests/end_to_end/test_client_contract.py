@@ -158,6 +158,7 @@ async def until_shown(client, name, field, *, value=True):
 
 async def cut_off_until_expiry(wire, closed, session):
     wire.block(*Direction)
+    wire.cut()  # or the node would renew the session until its ping on the stream times out
     await eventually(lambda: closed.operator.sessions.get(session["id"]).state == "expired")
 
 
@@ -208,7 +209,7 @@ async def test_release_deletes_file_unless_kept(client, closed):
 
 async def test_i1_heartbeat_reports_revoked_lease(client, closed):
     ended, other = names(2)
-    await client("open", 12_000)
+    await client("open", 6_000)
     await client("acquire", other)
     closed.operator.release((await client("acquire", ended))["id"], on_behalf=True)
     assert "released" in await client("loss", ended)

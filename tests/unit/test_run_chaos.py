@@ -3,6 +3,7 @@
 import importlib.util
 import sys
 from collections.abc import Callable
+from functools import cache
 from types import ModuleType
 
 import pytest
@@ -65,6 +66,7 @@ def test_plan_has_all_scenarios_that_fit_memory(
         return chaos.Done(part, 0, "passed", 0.0)
 
     monkeypatch.setattr(chaos, "run", note)
+    monkeypatch.setattr(chaos, "scenarios", cache(chaos.scenarios))
     monkeypatch.setattr(sys, "argv", ["run_chaos.py", "--seed", "7"])
     monkeypatch.setattr(chaos, "free_bytes", lambda: 1 << 30)
     assert chaos.main() == 0

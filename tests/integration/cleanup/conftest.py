@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
+import botocore.hooks
 import botocore.session
 import pytest
 
@@ -69,9 +70,16 @@ async def plain(s3_server: SeaweedServer) -> AsyncIterator[Bucket]:
 
 @pytest.fixture(scope="package", autouse=True)
 def shared_botocore_models():
-    """Each botocore session would parse megabytes of JSON again, which is most of an S3 test's time."""
+    """Each botocore session would parse megabytes of JSON again, and inspect and rename 200 hooks."""
+    alias, aliases = botocore.hooks.EventAliaser._alias_event_name, {}
+
+    def alias_once(self, name):
+        return aliases.get(name) or aliases.setdefault(name, alias(self, name))
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(botocore.session, "create_loader", functools.cache(botocore.session.create_loader))
+        patch.setattr(botocore.hooks.EventAliaser, "_alias_event_name", alias_once)
+        patch.setattr(botocore.hooks, "accepts_kwargs", lambda _hook: True)
         yield
 
 

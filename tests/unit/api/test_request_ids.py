@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine import validation
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
 from tests.unit.api.stand import Stand, refusal
 
-IDS = st.text(min_size=1, max_size=REQUEST_ID_BYTES_MAX // 4)
+IDS = st.text("x/01é\U0001f69a", min_size=1, max_size=REQUEST_ID_BYTES_MAX // 4)
 POSITIONS = st.integers(0, validation.ITEMS_PER_OPERATION_MAX - 1)
 
 

@@ -52,7 +52,9 @@ async def test_no_stream_without_resume_or_on_an_older_cluster(clock, level, res
         assert not attempts(scene.api)
 
 
-async def test_stream_follows_a_replaced_session(scene):
+async def test_stream_follows_a_replaced_session(scene, monkeypatch):
+    # A stream that ends at once has failed. The next would wait for a heartbeat, and this clock stands still.
+    monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
     async with scene.session(resume=True) as session:
         [first] = await eventually(lambda: set(streams(scene.api)))
         scene.pass_in_cluster(TTL_S + 1)
