@@ -34,8 +34,8 @@ PASSED, VIOLATED, UNDECIDED, INTERRUPTED = 0, 1, 3, 130
 VERDICTS = {PASSED: "passed", VIOLATED: "VIOLATED", UNDECIDED: "undecided"}
 
 SIMULATION_S_MAX = 3_600.0
-TESTS_S_MAX = 7_200.0
-"""On two cores the end-to-end tests alone take 40 minutes."""
+TESTS_S_MAX = 14_400.0
+"""On two cores they take more than an hour, and twice that on a slow day."""
 MUTANTS_S_MAX = 3_600.0
 SCENARIO_S_MAX = 600.0
 """The limit for one scenario with its defaults. The longest takes 90 seconds on an idle machine."""

@@ -1,0 +1,71 @@
+# What `make test` leaves out. Each part has a job of its own, so that one failure hides no other.
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "43 2 * * *" # chaos
+    - cron: "43 3 * * 6" # deploy
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  CI: "true" # a missing program is an error
+  DEBIAN_FRONTEND: noninteractive
+
+jobs:
+  chaos:
+    if: github.event.schedule != '43 3 * * 6'
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: long and randomized tests
+            run: make long
+          - name: simulators, mutants and scenarios
+            run: make chaos CHAOS="--no-tests --seed $((GITHUB_RUN_NUMBER * 10000))"
+    # The tests change users and mount file systems, so they run as root, in a container of their own.
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the tests run the code of earlier releases
+          persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: git config --system --add safe.directory '*'
+      - run: apt-get update -qq && xargs apt-get install -qq --no-install-recommends <tests/packages.txt
+      - run: ${{ matrix.run }}
+
+  deploy:
+    if: github.event.schedule != '43 2 * * *'
+    name: deployments, installation and host programs
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: git config --system --add safe.directory '*'
+      - run: apt-get update -qq && cat tests/packages.txt tests/deploy/packages.txt | xargs apt-get install -qq --no-install-recommends
+      - run: make deploy-check PYTEST="-k 'not test_newest_versions'" # those have a workflow of their own
