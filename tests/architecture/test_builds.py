@@ -100,6 +100,7 @@ def unpacked_sdist(source: Path, tmp_path: Path) -> Path:
     return unpacked
 
 
+@pytest.mark.long
 def test_a_wheel_built_from_the_sdist_is_the_same(wheel: Path, tmp_path: Path) -> None:
     unpacked = unpacked_sdist(ROOT, tmp_path)
     assert not list(unpacked.rglob("node_modules"))
@@ -174,6 +175,7 @@ def test_light_wheel_is_the_clients_part_of_the_full_one(light_wheel: Path, whee
     assert light_wheel.name.replace("client", "cluster") == wheel.name
 
 
+@pytest.mark.long
 def test_light_wheel_from_its_sdist_is_the_same(light_wheel: Path, tmp_path: Path) -> None:
     built = build("wheel", unpacked_sdist(ROOT / "client", tmp_path), tmp_path / "wheel")
     assert (built.name, wheel_names(built)) == (light_wheel.name, wheel_names(light_wheel))

@@ -58,6 +58,7 @@ def measuring(environment: dict[str, str]) -> Iterator[subprocess.Popen[str]]:
             running.kill()
 
 
+@pytest.mark.long
 def test_fifty_acquires_make_consistent_rows(environment: dict[str, str], tmp_path: Path) -> None:
     ended = subprocess.run(
         [*COMMAND, "--scenario", "acquire", "--operations", "50", "-o", "json"],

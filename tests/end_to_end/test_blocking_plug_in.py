@@ -5,6 +5,8 @@ import os
 import time
 from pathlib import Path
 
+import pytest
+
 import garbagetruck
 from garbagetruck.client import ResourceState
 from garbagetruck.cluster.cleanup.registry import ENTRY_POINT_GROUP
@@ -47,6 +49,7 @@ def install(folder: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(folder), "GARBAGETRUCK_NODE_DRAIN_TIMEOUT": "1s"}
 
 
+@pytest.mark.long
 async def test_blocking_plug_in_does_not_stall_node(tmp_path: Path) -> None:
     environment = install(tmp_path / "installed")
     told, handlers = tmp_path / "told", tmp_path / "handlers.toml"

@@ -51,6 +51,7 @@ def environment(tmp_path):
     return os.environ | secrets | {"PYTHONPATH": str(tmp_path / "site")}
 
 
+@pytest.mark.long
 def test_node_serves_and_names_each_library(place, environment):
     with node(place.folder / "n1.toml", environment), garbagetruck.connect_sync(place.api, timeout=30) as truck:
 
@@ -64,6 +65,7 @@ def test_node_serves_and_names_each_library(place, environment):
         until(lambda: not made.path.exists())
 
 
+@pytest.mark.long
 def test_config_check_names_each_library(place, environment):
     code, said = check(place.folder / "n1.toml", environment)
     assert (code != 0, said.count("a library cannot be imported"), "Traceback" in said) == (True, 4, False)

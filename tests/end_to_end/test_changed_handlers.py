@@ -28,6 +28,7 @@ def warnings_of(status):
     return "\n".join(status.warnings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
 async def test_handler_can_be_added_but_not_redirected(tmp_path, nodes):
     (file := tmp_path / "handlers.toml").write_text("")

@@ -62,6 +62,7 @@ async def is_stranded(driver, first):
     return True
 
 
+@pytest.mark.long
 async def test_given_node_is_used_until_it_loses_its_majority(driver, three):
     for node in three:
         serve(node, three)

@@ -34,6 +34,7 @@ cleanups = ["*"]
 requests_per_second = 1000
 """
 HOLDER = "tester-1"
+HOLDERS = ("python", "node", "exec")
 
 
 class Cluster:
@@ -298,7 +299,7 @@ async def cluster(tmp_path, monkeypatch):
         yield Cluster(api, monkeypatch)
 
 
-@pytest.fixture(params=["python", "node", "exec"])
+@pytest.fixture
 async def holder(request, cluster, command_of):
     async with holder_of(request.param, command_of) as made:
         yield made
@@ -309,7 +310,18 @@ async def begin(holder, cluster):
     await holder.begin(f"127.0.0.1:{cluster.api.port}")
 
 
-@pytest.mark.parametrize("obstacle", OBSTACLES)
+def for_each_holder(name, situations):
+    """The other holders cost a process each, so in `make test` they meet only the first situations."""
+    quick = {"python": situations, "node": situations[:2], "exec": situations[:1]}
+    rows = [
+        pytest.param(holder, each, marks=[pytest.mark.long] * (each not in quick[holder]))
+        for holder in HOLDERS
+        for each in situations
+    ]
+    return pytest.mark.parametrize(("holder", name), rows, indirect=["holder"])
+
+
+@for_each_holder("obstacle", OBSTACLES)
 async def test_i12_holder_takes_its_resource_back(cluster, holder, obstacle):
     await begin(holder, cluster)
     cluster.expire()
@@ -322,7 +334,7 @@ async def test_i12_holder_takes_its_resource_back(cluster, holder, obstacle):
     assert cluster.machine.is_kept("file:/a")
 
 
-@pytest.mark.parametrize("obstacle", [disk_alarm, endings_forgotten, handler_missing, refused_for_a_while])
+@for_each_holder("obstacle", [disk_alarm, endings_forgotten, handler_missing, refused_for_a_while])
 async def test_i12_keep_is_the_first_call_after_the_expiry(cluster, holder, obstacle):
     await begin(holder, cluster)
     cluster.expire()
@@ -331,7 +343,7 @@ async def test_i12_keep_is_the_first_call_after_the_expiry(cluster, holder, obst
     assert cluster.machine.is_kept("file:/a")
 
 
-@pytest.mark.parametrize("end", [cleaned, revoked_long_ago])
+@for_each_holder("end", [cleaned, revoked_long_ago])
 async def test_i15_holder_learns_that_it_is_too_late(cluster, holder, end):
     await begin(holder, cluster)
     end(cluster)
@@ -339,7 +351,7 @@ async def test_i15_holder_learns_that_it_is_too_late(cluster, holder, end):
     assert not cluster.leases()
 
 
-@pytest.mark.parametrize("earlier_life", EARLIER_LIVES)
+@for_each_holder("earlier_life", EARLIER_LIVES)
 async def test_i9_earlier_life_does_not_pass_for_the_holders(cluster, holder, earlier_life):
     empty = cluster.backup()
     earlier_life(cluster.log)
@@ -355,7 +367,7 @@ async def test_i9_earlier_life_does_not_pass_for_the_holders(cluster, holder, ea
     assert cluster.machine.is_kept("file:/a")
 
 
-@pytest.mark.parametrize("obstacle", [disk_alarm, memory_alarm, full_quotas])
+@for_each_holder("obstacle", [disk_alarm, memory_alarm, full_quotas])
 async def test_i12_lease_that_a_restore_lost_is_a_comeback(cluster, holder, obstacle):
     cluster.log.lease("a", "writer", GRACE_MS, cleanup=file("a"))
     backup = cluster.backup()
@@ -367,6 +379,7 @@ async def test_i12_lease_that_a_restore_lost_is_a_comeback(cluster, holder, obst
     assert cluster.machine.is_kept("file:/a")
 
 
+@pytest.mark.parametrize("holder", HOLDERS, indirect=True)
 async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     log = cluster.log
     orphaned(log)

@@ -19,8 +19,6 @@ from tests.cluster_fixtures.prepared import prepare
 PAGES = ("docs/reference/cli.md", "docs/reference/listings.md", "docs/guides/scripts.md")
 BLOCKS = [each for page in (*PAGES, "tests/end_to_end/command_line_tour.md") for each in blocks(page)]
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
-SLOW = ("chaos", "lease exec", "leader transfer")
-"""Sections whose examples start many processes, or an election."""
 
 
 @pytest.fixture(scope="module")
@@ -51,13 +49,8 @@ def reader(cluster, tmp_path_factory):
         yield made
 
 
-@pytest.mark.parametrize(
-    "block",
-    [
-        pytest.param(each, id=each.heading, marks=[pytest.mark.long] if each.heading.startswith(SLOW) else [])
-        for each in BLOCKS
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize("block", BLOCKS, ids=lambda each: each.heading)
 def test_examples_exit_with_documented_codes(block, reader):
     reader.run(*block.commands)
 
@@ -82,6 +75,7 @@ def keys(value: Any) -> Any:
     return None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SHAPES)
 def test_json_output_has_documented_fields(name: str, cluster: LocalCluster) -> None:
     run = Line(cluster)

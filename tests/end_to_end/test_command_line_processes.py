@@ -64,6 +64,7 @@ def test_broken_pipe_ends_command_quietly(cluster: LocalCluster) -> None:
     assert (ran.stdout, ran.stderr) == ("1\n", "")
 
 
+@pytest.mark.long
 def test_unwritable_stdout_gives_one_line_error(cluster: LocalCluster) -> None:
     ran = shell(
         cluster, "$G member list > /dev/full; echo $?; $G member list >&-; echo $?; $G --help > /dev/full; echo $?"
@@ -127,12 +128,14 @@ def at_a_terminal(cluster: LocalCluster, line: list[str], *, asked: bytes, typed
         return person.wait(60)
 
 
+@pytest.mark.long
 def test_terminal_ctrl_c_reaches_command_once(cluster: LocalCluster) -> None:
     script = "n=0; trap 'n=$((n+1))' INT; echo up; until ((n)); do sleep 0.05 & wait; done; sleep 0.5; exit $((40 + n))"
     line = ["lease", "exec", "held/5", "--ttl", "5m", "--", "bash", "-c", script]
     assert at_a_terminal(cluster, line, asked=b"up", typed=b"\x03") == 41
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("answer", "code"), [(b"y", 0), (b"n", 1)])
 def test_terminal_prompts_for_confirmation(cluster: LocalCluster, run: Line, answer: bytes, code: int) -> None:
     run("namespace set asked --brake")

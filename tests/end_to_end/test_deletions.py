@@ -1,9 +1,12 @@
 """What a real cluster deletes with its default settings, and what it says of it."""
 
+import pytest
+
 from tests.cluster_fixtures.command_line import Line
 from tests.support.waiting import until
 
 
+@pytest.mark.long
 def test_cleanups_of_expired_timers_are_logged(shared):
     line = Line(shared)
     line("namespace set timers")

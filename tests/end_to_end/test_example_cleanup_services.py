@@ -47,6 +47,7 @@ def environment() -> dict[str, str]:
     return {**os.environ, "SIGNING_SECRET": "0123456789abcdef0123456789abcdef"}
 
 
+@pytest.mark.long
 async def test_the_examples_delete_rows_when_their_leases_end(tmp_path: Path, environment: dict[str, str]) -> None:
     services_base = free_base_port(2)
     ports = {name: services_base + 1 + offset for offset, name in enumerate(PORTS)}

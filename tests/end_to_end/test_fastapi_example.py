@@ -38,6 +38,7 @@ def database_url():
         yield url
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("database", "selected"),
     [

@@ -50,6 +50,7 @@ credentials = { access_key_id = { env = "KEY" }, secret_access_key = { env = "KE
 """
 
 
+@pytest.mark.long
 async def test_hung_lookups_do_not_block_raft_lookups(tmp_path):
     library, base = tmp_path / "resolver.so", free_base_port(3)
     compiler = [program("cc"), "-shared", "-fPIC", "-o", library, "-xc", "-", "-ldl"]

@@ -65,10 +65,12 @@ def test_i1_forked_child_fails_without_harming_parent(shared):
     assert ["connect only after forking, close first, or use spawn" in line for line in seen] == [True] * 4, seen
 
 
+@pytest.mark.long
 def test_recommended_fork_patterns_work(shared):
     assert seen_by_children(shared, "advised") == ["works"] * 3
 
 
+@pytest.mark.long
 def test_fork_beside_another_librarys_channel_is_refused(shared):
     assert ["connect only after forking" in line for line in seen_by_children(shared, "beside")] == [True] * 2
 

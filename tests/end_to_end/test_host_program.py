@@ -373,6 +373,7 @@ def test_i14_client_that_has_kept_something_opens_again_after_a_fork(truck):
     assert errors == ""
 
 
+@pytest.mark.long
 def test_i14_frequent_forks_do_not_keep_the_client_from_asking(truck):
     output_of("""
         import time, garbagetruck.client.shared as shared

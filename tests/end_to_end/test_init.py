@@ -2,6 +2,8 @@
 
 from contextlib import closing
 
+import pytest
+
 from tests.deploy.holders import voters
 from tests.deploy.stand_ins import Systemd
 from tests.support.waiting import until
@@ -9,6 +11,7 @@ from tests.support.waiting import until
 PROGRAM = "import garbagetruck\nwith garbagetruck.temp_dir() as work:\n    print(work.path)"
 
 
+@pytest.mark.long
 def test_first_machine_founds_and_another_joins(tmp_path):
     with closing(Systemd(tmp_path, database="")) as site:
         site.follow("Found the cluster, once", part=slice(1))

@@ -66,6 +66,7 @@ def write(database: Path, key: str, token: int) -> None:
         connection.execute("INSERT INTO uploads VALUES (?, ?)", (key, token))
 
 
+@pytest.mark.long
 async def test_entry_point_handler_loads_and_cleans(
     tmp_path: Path, environment: dict[str, str], handlers: Path, database: Path
 ) -> None:

@@ -172,6 +172,7 @@ async def test_membership_change_survives_leader_kill(cluster: LocalCluster) -> 
         await until_healthy(cluster, "n4", left)
 
 
+@pytest.mark.long
 def test_new_or_wiped_node_waits_to_be_added(steady: LocalCluster) -> None:
     cluster, run = steady, Line(steady)
     places = cluster.add("n4", 4, knowing=("n1", "n2", "n3"))

@@ -1,5 +1,7 @@
 """A node runs on a Python that lacks the optional parts. tests/deploy/test_pythons.py tries real builds."""
 
+import pytest
+
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
 
@@ -26,6 +28,7 @@ open(f"{{os.path.dirname(__file__)}}/{{os.getpid()}}.sparse", "w").close()
 """
 
 
+@pytest.mark.long
 def test_node_needs_no_optional_part_of_python(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

@@ -53,6 +53,7 @@ def script(node_project):
 # -- Files -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_files_are_read_in_any_saved_form(script, tmp_path):
     now = dt.datetime.now(dt.UTC)
     authority = make_authority("tests", now=now, days=1)
@@ -85,6 +86,7 @@ async def test_files_are_read_in_any_saved_form(script, tmp_path):
     assert said == ([["Bearer gtk_secret", HOST]] * len(SAVED_AS), "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind", ["endless", *(pytest.param(each, marks=pytest.mark.long) for each in ("huge", "pipe", "folder"))]
 )
@@ -232,6 +234,7 @@ async def attaching(script):
     return run
 
 
+@pytest.mark.long
 async def test_streams_leave_room_for_heartbeats(attaching):
     async with attaching(3_600_000, count=101) as node:
         await eventually(lambda: len(node.streams) == 101)

@@ -244,6 +244,7 @@ async def test_i15_stream_protects_the_folder_of_a_stalled_process(started, clus
     await until_gone(path)
 
 
+@pytest.mark.long
 async def test_refusal_names_the_choices_and_the_caller(run, cluster, tmp_path):
     body = """
         function render() { return tempDir(given.outside, say); }
@@ -437,6 +438,7 @@ async def test_small_slips_are_read_or_named(run, cluster):
     assert warning.startswith("handOver(3600) means 3.6 s")
 
 
+@pytest.mark.long
 async def test_a_generator_is_no_body(run, cluster):
     ticket, path = ticket_of_python(cluster)
     body = """
@@ -491,6 +493,7 @@ async def test_i17_keep_without_a_lease_is_recorded(run, cluster, folder, tmp_pa
     assert cluster.is_kept_by_target(paths[0])
 
 
+@pytest.mark.long
 async def test_a_damaged_ticket_is_named_and_never_shown(run, cluster, tmp_path):
     ticket, _ = ticket_of_python(cluster)
     (tmp_path / "gtt_notes").write_text("a file")
@@ -865,6 +868,7 @@ async def test_block_whose_keep_is_acknowledged_does_not_fail(started, wire):
         assert await running.said() == "accepted"
 
 
+@pytest.mark.long
 async def test_only_a_name_that_went_within_its_block_raises_no_alarm(run, cluster, folder):
     """Each case fills more than half of the 50 cleanups that the alarm looks at."""
 
@@ -952,6 +956,7 @@ NEW = "new " * 20_000
 """It is copied in two pieces."""
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("thing", "only"),

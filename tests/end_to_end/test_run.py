@@ -168,6 +168,7 @@ def test_refusal_lists_the_choices(bench, cluster, folder):
     assert f"you may use: {cluster.files}" in err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wrapper", ["run", pytest.param("exec", marks=long)])
 def test_signal_state_is_inherited(bench, wrapper):
     caller = [
@@ -269,6 +270,7 @@ def received(running, receivers, numbers):
     return sorted(int(each.strip("got-.\n")) for each in lines if each)
 
 
+@pytest.mark.long
 def test_each_signal_arrives_once(bench):
     running = listening(bench, "run")
     everybody = family(running.pid)

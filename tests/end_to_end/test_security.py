@@ -119,6 +119,7 @@ def cluster(request, tmp_path):
                     asyncio.run(local.drain(node.id))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_securing_open_cluster_leaks_no_secret(cluster, tmp_path):
     seen = await close(cluster, tmp_path)

@@ -17,6 +17,7 @@ import pytest
 
 from garbagetruck.cluster.members.identity import DataFolder
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
+from tests.support.sizes import long_except
 
 DESCRIPTORS = 600
 """Of a node that can have no more."""
@@ -71,6 +72,7 @@ def test_bootstrap_of_used_folder_is_refused(served: Path) -> None:
     assert "start it without --bootstrap" in told
 
 
+@pytest.mark.long
 def test_node_notifies_systemd(config):
     command = [Path(sys.executable).with_name("garbagetruck"), "serve", "--config", str(config)]
     identities = set()
@@ -103,12 +105,14 @@ def test_i12_switch_to_loopback_only_is_refused(served):
     assert "other machines could reach it before" in told
 
 
+@pytest.mark.long
 def test_a_removed_node_has_an_exit_code_of_its_own(served):
     with DataFolder(served.parent / "n1") as folder:
         folder.note_removal(folder.look())
     assert serve(served)[0] == 69
 
 
+@pytest.mark.long
 def test_join_requires_another_member(config: Path) -> None:
     code, told = serve(config, "--join")
     assert code == 1
@@ -116,6 +120,7 @@ def test_join_requires_another_member(config: Path) -> None:
     assert not (config.parent / "n1").exists(), "nothing was made"
 
 
+@pytest.mark.long
 def test_a_damaged_address_book_is_refused_by_name(served: Path) -> None:
     book = served.parent / "n1" / "members.json"
     book.write_text(book.read_text().replace('"n1"', '"n2"'))
@@ -124,6 +129,7 @@ def test_a_damaged_address_book_is_refused_by_name(served: Path) -> None:
     assert f"{book} is damaged" in told
 
 
+@pytest.mark.long
 def test_all_config_errors_are_reported(tmp_path: Path) -> None:
     config = tmp_path / "node.toml"
     config.write_text('[raft]\nheartbeet = "1s"\n')
@@ -134,6 +140,7 @@ def test_all_config_errors_are_reported(tmp_path: Path) -> None:
     assert "cluster.id: must be given" in told
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "part", ["api", *(pytest.param(each, marks=pytest.mark.long) for each in ("http", "raft", "peer"))]
 )
@@ -158,6 +165,7 @@ def test_a_damaged_journal_is_refused_by_name(served: Path) -> None:
     assert str(damaged) in told
 
 
+@pytest.mark.long
 def test_handler_option_error_names_its_key(config: Path) -> None:
     config.write_text(config.read_text() + '\n[handlers.other]\nkind = "file"\nroot = "/srv"\n')
     code, told = serve(config, "--bootstrap")
@@ -193,7 +201,7 @@ ENDINGS = {
 }
 
 
-@pytest.mark.parametrize("error", ENDINGS)
+@pytest.mark.parametrize("error", long_except(ENDINGS, next(iter(ENDINGS))))
 def test_fatal_error_gives_exit_code_and_one_line(error: str) -> None:
     program = (
         "from pathlib import Path\n"

@@ -35,6 +35,7 @@ def run(stored):
     return run
 
 
+@pytest.mark.long
 async def test_snapshot_verifies_online_and_offline(stored, run) -> None:
     async with garbagetruck.connect(stored.endpoints, timeout=PATIENCE_S) as truck:
         for number in range(20):

@@ -8,6 +8,8 @@ import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import processes_of
 from tests.cluster_fixtures.ports import free_base_port
@@ -56,6 +58,7 @@ def terminal(folder, screen, variables):
                     os.killpg(shell.pid, signal.SIGINT)
 
 
+@pytest.mark.long
 def test_tutorial_works_as_printed(tmp_path):
     folder, port = tmp_path / "tutorial", free_base_port(3)
     folder.mkdir()

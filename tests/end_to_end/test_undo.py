@@ -101,6 +101,7 @@ def import_by_mistake(run, root, paths, *flags):
     run("resource import --ttl 1s --grace 0s", str(listing), *flags)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("count", "cleaner", "victim"),
     [

@@ -103,6 +103,7 @@ def test_command_worker_runs_waiting_cleanup(run, start, tmp_path):
     assert worker.wait(PATIENCE_S) == 0
 
 
+@pytest.mark.long
 def test_files_are_removed_on_their_host(run, start, root):
     worker = start("host", "--root", "scratch", "-o", "json")
     host = host_id(root)

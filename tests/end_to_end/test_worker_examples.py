@@ -71,6 +71,7 @@ def orphan(truck, name):
     truck.release(truck.acquire(name, ttl="1h", grace=0, cleanup=f"worker:path={name}"))
 
 
+@pytest.mark.long
 def test_ten_line_redis_worker_deletes_key(shared, truck, tmp_path, redis_socket):
     worker, (block,) = snippet("A Redis key"), blocks(MANUAL)
     assert len(worker.splitlines()) + len(block.commands) <= 10

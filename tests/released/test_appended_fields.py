@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 USE_THE_FIELD = """
 from msgspec.structs import replace
@@ -32,6 +34,7 @@ def with_appended_fields(source):
     return ast.unparse(module)
 
 
+@pytest.mark.long
 def test_pinned_logs_pass_with_appended_field(tmp_path):
     shutil.copytree(ROOT / "garbagetruck", tmp_path / "garbagetruck", ignore=shutil.ignore_patterns("node_modules"))
     (tmp_path / "tests").symlink_to(ROOT / "tests")

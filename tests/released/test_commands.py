@@ -9,10 +9,13 @@ from functools import cache
 
 import pytest
 
+from tests.cluster_fixtures.releases import NEWEST
 from tests.released.commands import RELEASES, record_of, run
 
 CASES = [
-    pytest.param(release, each, id=f"{release} {each.name}", marks=[pytest.mark.long] if each.long else [])
+    pytest.param(
+        release, each, id=f"{release} {each.name}", marks=[pytest.mark.long] * (each.long or release != NEWEST)
+    )
     for release, cases in RELEASES.items()
     for each in cases
 ]

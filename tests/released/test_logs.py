@@ -19,6 +19,7 @@ WHY = {
     "weight": "A record has another weight. Weights decide what is evicted.",
     "digest": "The state differs: a rule, a record's fields or a stored sentence has changed.",
 }
+LARGE = {"full-keeps.log.xz"}
 PIN_IT = 'Pin it in a log: see "Changing the replicated state" in CONTRIBUTING.md.'
 REMEDY = (
     "A node with this change would diverge from the others in a rolling upgrade, and could not replay its own log. "
@@ -73,6 +74,11 @@ def short_histories():
     return [(path, history) for path in LOGS if path.suffix == ".log" for history in histories(path)]
 
 
+@cache
+def results_as_text():
+    return ["\n".join(line for step in history for line in step.results) for _, history in short_histories()]
+
+
 def steps(verb):
     return [step for _, history in short_histories() for step in history if step.verb == verb]
 
@@ -83,7 +89,9 @@ def test_each_release_has_pinned_logs():
     assert releases <= {each.parents[1] for each in LOGS}
 
 
-@pytest.mark.parametrize("path", LOGS, ids=name_of)
+@pytest.mark.parametrize(
+    "path", [pytest.param(each, marks=[pytest.mark.long] * (each.name in LARGE)) for each in LOGS], ids=name_of
+)
 def test_i3_pinned_log_replays_to_same_digests(path):
     for history in histories(path):
         check(path, history)
@@ -160,7 +168,8 @@ WRITERS = [
 @pytest.mark.parametrize("writer", WRITERS, ids=lambda each: each.name)
 def test_reworded_stored_sentence_fails_pinned_log(writer, monkeypatch):
     texts = [each.value for each in texts_in(writer)]
-    likeliest_first = sorted(short_histories(), key=lambda each: -sum(text in str(each[1]) for text in texts))
+    found = [sum(text in results for text in texts) for results in results_as_text()]
+    likeliest_first = [short_histories()[at] for at in sorted(range(len(found)), key=lambda at: -found[at])]
     for constant, text in zip(texts_in(writer), texts, strict=True):
         constant.value, names = f"{text}!", dict(vars(sentences))
         exec(compile(ast.Module([writer], []), "reworded", "exec"), names)

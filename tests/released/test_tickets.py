@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 import garbagetruck
+from tests.cluster_fixtures.releases import NEWEST
 from tests.released.clusters import restricted
 from tests.released.tickets import deleted, holds, one_node
+from tests.support.sizes import long_except
 from tests.support.waiting import until
 
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/tickets.tgz"))
@@ -19,7 +21,7 @@ def content(truck, ticket):
         return file.path.read_text()
 
 
-@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
+@pytest.mark.parametrize("record", long_except(RECORDS, Path(__file__).with_name(NEWEST)), ids=lambda path: path.name)
 def test_released_tickets_open_and_end(record, tmp_path):
     up, then = one_node(tmp_path), json.loads((record / "tickets.json").read_text())
     up.unpack(record / "tickets.tgz")

@@ -35,6 +35,7 @@ def test_a_mutant_is_caught(name):
     assert trial.fate is TrialOutcome.CAUGHT, trial.said
 
 
+@pytest.mark.long
 def test_i3_i7_proposal_from_earlier_term_is_refused(monkeypatch):
     monkeypatch.setattr(plan, "SIZES", [plan.THREE])
     monkeypatch.setattr(simulation, "QUIT_S", 8)

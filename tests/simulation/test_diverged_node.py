@@ -104,6 +104,7 @@ def test_i3_diverged_node_exits_after_cleanups_pause(number: int, planted: Plant
     assert planted.claims_when_paused == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", SEEDS[:2])
 def test_i3_diverged_majority_still_pauses_cleanups(number: int, spreading: Planted) -> None:
     result = simulate(number, ("cut", "timer"))  # naming a fault keeps the members from changing

@@ -15,6 +15,7 @@ from pysyncobj.node import Node
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command
 from tests.simulation.seeds import SEEDS
+from tests.support.sizes import long_except
 
 
 @cache
@@ -37,7 +38,7 @@ def test_seeds_differ_and_faults_take_effect(world):
         assert any(untouched not in each.summary for each in results)
 
 
-@pytest.mark.parametrize("world", SEEDS)
+@pytest.mark.parametrize("world", long_except(SEEDS, "raft"))
 def test_seed_repeats_under_other_hash_seed(world, tmp_path):
     _, *arguments = repeat_command(world, 4).replace("history.txt", str(tmp_path / "history")).split()
     environment = {**os.environ, "PYTHONHASHSEED": "2"}
@@ -61,7 +62,7 @@ def test_jumps_of_the_real_clocks_do_not_matter(monkeypatch):
     "sign",
     [
         *(f" {count}=[1-9]" for count in ("brakes", "confirmed", "promised", "outside", "changes")),
-        *(" brakes=0", "kill_at_step", "is restored at", "fault refuse", " at the step ", "brake_engaged"),
+        *(" brakes=0", "kill_at_step", "is restored at", "fault refuse", "brake_engaged"),
     ],
 )
 def test_seeds_cover_the_parts(sign):

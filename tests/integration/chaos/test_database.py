@@ -40,6 +40,7 @@ def _installed():
     postgres()
 
 
+@pytest.mark.long
 async def test_server_keeps_address_across_faults(tmp_path: Path) -> None:
     async with Database(tmp_path, "tests") as database:
         folder, address, dsn = database.folder, database.wire.address, database.dsn
@@ -62,6 +63,7 @@ async def test_server_keeps_address_across_faults(tmp_path: Path) -> None:
     assert "database system is ready" in (tmp_path / "postgres.log").read_text()
 
 
+@pytest.mark.long
 def test_killed_run_leaves_no_frozen_server(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", HOLDS, str(tmp_path)], stdout=subprocess.PIPE, text=True) as run:
         assert run.stdout is not None
@@ -75,6 +77,7 @@ def test_killed_run_leaves_no_frozen_server(tmp_path: Path) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_small_disk_fills_frees_and_unmounts(tmp_path: Path) -> None:
     async with Database(tmp_path, "tests") as database:
         disk = database.small_disk()

@@ -112,6 +112,7 @@ class Application:
         written.rename(self.answer)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [10, pytest.param(400, marks=pytest.mark.long)])
 def test_planted_bucket_is_classified_exactly(world, size):
     planted = plant(world, size) | {"young": ["up/young/rewritten"]}

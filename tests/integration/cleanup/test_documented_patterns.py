@@ -80,6 +80,7 @@ def previews(folder, deployer):
         yield made
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("code", [0, pytest.param(FAILED, marks=pytest.mark.long)])
 async def test_preview_teardown_waits_for_deploy(tmp_path, code):
     def close_during_a_deploy():
@@ -116,6 +117,7 @@ async def test_push_around_teardown_deploys_nothing(tmp_path):
     assert not (tmp_path / "deployed").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["passes", *(pytest.param(each, marks=pytest.mark.long) for each in ("fails", "dies"))])
 async def test_schema_is_dropped_after_any_run_outcome(tmp_path, database, end):
     loop = asyncio.get_running_loop()

@@ -24,6 +24,7 @@ def reading(name, namespace="datasets"):
     return f"garbagetruck lease exec {name} -n {namespace} --existing --ttl 1m -- true"
 
 
+@pytest.mark.long
 def test_retention_rules_work_as_documented(desk):
     *rule, undo, look, lower = desk.section("Keep 30 days after the last use")
     desk.run(*rule, look, lower, *desk.section("Keep one thing for the auditors"))
@@ -34,6 +35,7 @@ def test_retention_rules_work_as_documented(desk):
     until(lambda: desk.left() == {"sales.csv", "ledger.csv"})
 
 
+@pytest.mark.long
 def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, monkeypatch, capsys):
     def warnings():
         capsys.readouterr()

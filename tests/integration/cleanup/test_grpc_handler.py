@@ -127,6 +127,7 @@ async def test_retry_info_says_when_to_call_again(service, code, damage, meaning
     assert (result.verdict, result.again_in_s) == meaning
 
 
+@pytest.mark.long
 async def test_a_long_call_is_not_cut_for_too_many_pings(monkeypatch):
     """A server allows one ping in five minutes. All runs 200 times faster; gRPC pings once a second at most."""
     monkeypatch.setattr(grpc_module, "IDLE_KEEPALIVE_MS", grpc_module.IDLE_KEEPALIVE_MS // 200)

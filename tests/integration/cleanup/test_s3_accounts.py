@@ -59,6 +59,7 @@ def botocores_request(client, bucket):
     return URL(request.url).with_query(None), *scope.groups()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path_style", [True, False])
 @pytest.mark.parametrize(
     ("options", "variables"),
@@ -104,6 +105,7 @@ async def test_endpoint_may_be_an_ipv6_address():
                 await cleaner.observe(HERE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path_style", [True, False])
 async def test_minio_accepts_signatures_of_odd_keys(tmp_path, monkeypatch, path_style):
     resolve = socket.getaddrinfo

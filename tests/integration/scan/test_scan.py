@@ -422,6 +422,7 @@ def test_fields_of_a_listing_reach_the_import_file(site):
     assert json.loads(Path("garbage").read_text())["resource"] == "ann/b"
 
 
+@pytest.mark.long
 def test_page_runs_as_written(site, tmp_path):
     reader = Reader(tmp_path, site.cluster.endpoints, {"garbagetruck-data/files": "root"})
     output = reader.run(*(each for block in blocks("docs/guides/scan.md") for each in block.commands))

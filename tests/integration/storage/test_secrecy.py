@@ -137,6 +137,7 @@ def archives(place: Place) -> bool:
     return any(float(line.split()[1]) > 0 for line in found) and not fails(place)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "way", ["address", pytest.param("parameter", marks=pytest.mark.long), pytest.param("file", marks=pytest.mark.long)]
 )

@@ -350,7 +350,8 @@ def test_content_is_on_the_disk_before_its_name(folder, monkeypatch):
     assert steps == [work / "a", work.path, work.path, "renamed", folder / "new", folder]
 
 
-@pytest.mark.parametrize("job", ["ticket", *(pytest.param(each, marks=pytest.mark.long) for each in ("own", "folder"))])
+@pytest.mark.long
+@pytest.mark.parametrize("job", ["ticket", "own", "folder"])
 def test_i14_kill_at_each_step_leaves_old_or_new(admin, folder, job):
     ran = run([sys.executable, Path(__file__).with_name("killed.py"), job, folder], check=True, capture_output=True)
     after_kills = ran.stdout.split()

@@ -11,6 +11,7 @@ import garbagetruck
 from tests.integration.cleanup.manual import ROOT, blocks
 
 
+@pytest.mark.long
 def test_documented_tests_pass_as_printed(tmp_path):
     shown = blocks(ROOT / "docs/guides/testing.md", "python")
     (tmp_path / "test_report.py").write_text("\n\n".join(shown))

@@ -81,6 +81,7 @@ def command(platform, folder, line):
     return run(platform, folder, "-c", "from garbagetruck.cli.main import main; main()", *line.split())
 
 
+@pytest.mark.long
 @EACH_PLATFORM
 def test_fixture_works(platform, tmp_path):
     (tmp_path / "test_it.py").write_text(SUITE)

@@ -131,6 +131,7 @@ def test_block(garbagetruck_cluster, name):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("suite", "flags", "passed"), [(SUITE, ["-n2"], 4), (GLOBAL_SESSION, [], 2)], ids=["xdist", "import"]
 )

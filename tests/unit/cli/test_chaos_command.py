@@ -108,6 +108,7 @@ def test_failed_cluster_start_is_undecided() -> None:
     assert any("no ports" in line for line in shown.lines())
 
 
+@pytest.mark.long
 def test_simulated_seeds_are_counted_by_verdict() -> None:
     code, told = run("simulate", "--seeds", "2", "--start", "3", "--world", "raft")
     assert code in {0, 3}

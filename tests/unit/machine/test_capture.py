@@ -12,21 +12,23 @@ from garbagetruck.cluster.machine.validation import HOLDER_BYTES_MAX, PARAMETER_
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
+from tests.support.sizes import sized
 from tests.unit.machine.replicas import NoLateMachines
 from tests.unit.machine.walker import Walker
 
 
-def test_i3_capture_ignores_later_writes(seed: int) -> None:
+@sized("captures", 12, 100)
+def test_i3_capture_ignores_later_writes(captures, seed: int) -> None:
     """Any step may begin a capture. Some are abandoned, and most are read a few rows at a time."""
     rng = random.Random(seed)
     changed = taken = 0
-    for _ in range(3):
+    for _ in range(1 + captures // 25):
         replicas = NoLateMachines()
         walker = Walker(replicas, random.Random(rng.getrandbits(32)))
         walker.begin()
         for _ in range(60):
             walker.step()
-        for _ in range(25):
+        for _ in range(min(captures, 25)):
             machine = replicas.leader
             digest, bytes_then = machine.digest(), list(machine.capture(9))
             capture = machine.capture(9)
@@ -112,6 +114,7 @@ def test_reused_name_is_captured_in_old_generation() -> None:
     assert ("default", "buried") in state.tombstones
 
 
+@pytest.mark.long
 def test_snapshot_of_largest_resources_is_readable() -> None:
     """One client's largest possible resources must not make every node's snapshot unreadable."""
     log = MachineDriver().begin()
@@ -127,6 +130,7 @@ def test_snapshot_of_largest_resources_is_readable() -> None:
     assert len(state.tombstones) == 520
 
 
+@pytest.mark.long
 def test_snapshot_of_many_missing_holders_is_readable() -> None:
     """However many they are, no row of a snapshot names more than some of them."""
     log = MachineDriver().begin()

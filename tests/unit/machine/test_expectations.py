@@ -13,6 +13,7 @@ from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support.machine_driver import AT_ONCE, MachineDriver, file, refused
+from tests.support.sizes import long_except
 
 DAY_MS = 86_400_000
 
@@ -62,7 +63,7 @@ def touch(log, rng, name):
             log.one(log.acquiring(**asked, renewed=rng.random() < 0.3))
 
 
-@pytest.mark.parametrize("round_", range(6))
+@pytest.mark.parametrize("round_", long_except(range(6), 0, 1))
 def test_i4_generated_mix_goes_at_its_announced_end(seed, round_):
     rng, log = random.Random(f"{seed}/{round_}"), MachineDriver().begin()
     for _ in range(250):

@@ -11,6 +11,7 @@ from garbagetruck.cluster.machine.operations import OpenBreaker, SetFleetBrake
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
 from tests.support import integrity
 from tests.support.machine_driver import NO_BRAKE, MachineDriver, accepted, file, refused
+from tests.support.sizes import sized
 from tests.unit.machine.fleets import BEAT_MS, BRAKE, TTL_MS, Fleet
 
 # -- when it engages ----------------------------------------------------------------------------------------------
@@ -260,11 +261,12 @@ def test_level_3_has_no_fleet_brake() -> None:
 # -- I3 -----------------------------------------------------------------------------------------------------------
 
 
-def test_i3_brake_decides_alike_after_snapshot(seed: int) -> None:
+@sized("rounds_min", 2, 12)
+def test_i3_brake_decides_alike_after_snapshot(rounds_min, seed: int) -> None:
     """With services that come and go, breakers and trials, all replicas agree after every entry."""
     random = Random(seed)
     engaged = released = rounds = 0
-    while rounds < 6 or (rounds < 60 and not released):  # in one seed of thousands it takes more of them
+    while rounds < rounds_min or (rounds < 60 and not released):  # in one seed of thousands it takes more of them
         rounds += 1
         fleet = Fleet(random.randint(4, 30), namespaces=random.choice((1, 5, 30)), grace_ms=random.choice((0, 2_000)))
         log, late = fleet.log, list[Machine]()

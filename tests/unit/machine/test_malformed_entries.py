@@ -18,6 +18,7 @@ from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
+from tests.support.sizes import sized
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import OPERATIONS, Walker
 
@@ -66,7 +67,8 @@ def test_arbitrary_bytes_are_answered(payload: bytes) -> None:
     feed(MachineDriver().begin(), payload)
 
 
-def test_damaged_batches_are_answered(seed: int) -> None:
+@sized("batches", 200, 2000)
+def test_damaged_batches_are_answered(batches, seed: int) -> None:
     """Real batches with bytes changed, cut, doubled or swapped, and every integer made absurd."""
     rng = random.Random(seed)
     walker = Walker(Replicas(), rng)
@@ -74,7 +76,7 @@ def test_damaged_batches_are_answered(seed: int) -> None:
     for _ in range(60):
         walker.step()
     log = MachineDriver(machine=walker.replicas.leader)
-    for _ in range(700):
+    for _ in range(batches):
         operations = tuple(walker.draft(rng.choice(OPERATIONS)) for _ in range(rng.randrange(1, 3)))
         batch = Batch(LEVEL_NEWEST, walker.epoch, walker.at_ms, "n1", 1, operations)
         feed(log, damaged(rng, codec.encode_batch(batch)))

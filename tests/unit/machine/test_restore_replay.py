@@ -24,6 +24,7 @@ from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import check, state_of
 from tests.support.machine_driver import MachineDriver, file
+from tests.support.sizes import sized
 from tests.unit.machine.replicas import FOUNDER, NoLateMachines
 from tests.unit.machine.walker import Walker
 
@@ -70,10 +71,11 @@ def later(payloads: Sequence[bytes], first_index: int = 1) -> list[LaterEntry]:
     return [LaterEntry(index, payload) for index, payload in enumerate(payloads, start=first_index)]
 
 
-def test_i3_i9_rebuilt_state_matches_direct_restore(seed: int) -> None:
+@sized("histories", 2, 16)
+def test_i3_i9_rebuilt_state_matches_direct_restore(histories, seed: int) -> None:
     """Random histories, cut at random: what comes before is in the snapshot, what comes after is applied."""
     rng = random.Random(seed)
-    for _ in range(8):
+    for _ in range(histories):
         replicas = Recorded()
         walker = Walker(replicas, random.Random(rng.getrandbits(32)))
         walker.begin()
@@ -167,9 +169,10 @@ def test_damage_is_noticed(log: MachineDriver) -> None:
             restoring.read(spoilt)
 
 
-def test_inspection_matches_loaded_state(seed: int) -> None:
+@sized("histories", 3, 16)
+def test_inspection_matches_loaded_state(histories, seed: int) -> None:
     rng = random.Random(seed)
-    for _ in range(8):
+    for _ in range(histories):
         walker = Walker(NoLateMachines(), random.Random(rng.getrandbits(32)))
         walker.begin()
         for _ in range(rng.randrange(120)):

@@ -22,6 +22,7 @@ from garbagetruck.cluster.machine.sentences import read_pause_reason
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused
+from tests.support.sizes import sized
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import Walker
 
@@ -259,11 +260,12 @@ def test_quarantine_is_absent_until_restore(log: MachineDriver) -> None:
 # -- whatever the history -----------------------------------------------------------------------------------------
 
 
-def test_i9_invariants_hold_after_random_restores(seed: int) -> None:
+@sized("histories_min", 1, 8)
+def test_i9_invariants_hold_after_random_restores(histories_min, seed: int) -> None:
     rng = random.Random(seed)
     claims = 0
     for history in range(100):
-        if claims and history >= 4:
+        if claims and history >= histories_min:
             break
         walker = Walker(Replicas(), random.Random(rng.getrandbits(32)))
         walker.begin()

@@ -10,6 +10,7 @@ from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.queries import LeaseFilter
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
+from tests.support.sizes import sized
 
 
 @pytest.fixture
@@ -91,8 +92,9 @@ def test_an_epoch_may_be_entered_again(log: MachineDriver) -> None:
 # -- the sweep ----------------------------------------------------------------------------------------------------
 
 
-def test_mass_expiry_completes_in_bounded_batches(log: MachineDriver) -> None:
-    for start in range(0, 10_000, 1_000):
+@sized("count", 2_000, 10_000)
+def test_mass_expiry_completes_in_bounded_batches(count, log: MachineDriver) -> None:
+    for start in range(0, count, 1_000):
         log.many(
             *(
                 log.acquiring(f"r{n}", f"h{n % 7}", ttl_ms=5_000, cleanup=file(f"f{n}"), grace_ms=1_000)
@@ -101,7 +103,7 @@ def test_mass_expiry_completes_in_bounded_batches(log: MachineDriver) -> None:
         )
     log.at_ms += 5_001
     most = log.machine.bounds.expirations_per_batch_max
-    left = 10_000
+    left = count
     while left:
         before = log.machine.event_index
         outcome = log.one(log.acquiring("meanwhile", "client", ttl_ms=10_000))
@@ -109,15 +111,15 @@ def test_mass_expiry_completes_in_bounded_batches(log: MachineDriver) -> None:
         assert log.machine.event_index - before == 2 * most + 1, "each lease ends and orphans its resource"
         left -= most
         assert len(log.machine.leases(LeaseFilter("default", resource="meanwhile"), 0, 100, log.at_ms).items) == (
-            (10_000 - left) // most
+            (count - left) // most
         )
         assert log.machine.sweep_backlog() == bool(left)
-    assert log.machine.usage("default").leases == 10_000 // most
+    assert log.machine.usage("default").leases == count // most
     assert not log.machine.sweep_backlog()
-    assert log.machine.usage("default").orphaned == 10_000
+    assert log.machine.usage("default").orphaned == count
     log.outlast(1_000)
     log.settle()
-    assert log.machine.usage("default").due == 10_000
+    assert log.machine.usage("default").due == count
 
 
 def test_leases_expire_in_deadline_order(log: MachineDriver) -> None:

@@ -53,6 +53,7 @@ def test_refounded_node_exits_with_remedy(
     assert "exc_info" not in last
 
 
+@pytest.mark.long
 def test_node_refuses_to_start_without_assertions(tmp_path: Path) -> None:
     """A failed one is how a bug ends a node, before it does harm."""
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=7_100)

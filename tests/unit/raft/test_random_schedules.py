@@ -110,9 +110,9 @@ class Schedule:
                 raise HistoryBroken(f"entry {index} is committed and only {holders} have it")
 
 
-@pytest.fixture
-def seeds(seed: int) -> Iterator[int]:
-    return iter(range(seed, seed + 5))
+@pytest.fixture(params=[2, pytest.param(10, marks=pytest.mark.long)])
+def seeds(request: pytest.FixtureRequest, seed: int) -> Iterator[int]:
+    return iter(range(seed, seed + request.param))
 
 
 class CutOff:

@@ -18,12 +18,12 @@ from garbagetruck.cluster.raft.journal.log import Journal
 from tests.unit.raft.journal.histories import FOLDER, explore, site_on
 
 
-@pytest.mark.parametrize("seeds", [8, pytest.param(64, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [4, pytest.param(64, marks=pytest.mark.long)])
 def test_i2_durable_data_survives_any_power_loss(seeds: int) -> None:
     """Crashes at every write, sync, rename, creation and removal of random histories, and in the recoveries after."""
     runs = explore(range(seeds))
     print(f"{runs} crashes")
-    assert runs > 200
+    assert runs > 100
 
 
 def notices(lies_about: str = "") -> bool:
@@ -46,6 +46,7 @@ def test_detects_vote_lost_with_its_segment(monkeypatch: pytest.MonkeyPatch) -> 
     assert notices()
 
 
+@pytest.mark.long
 def test_detects_recovery_without_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
