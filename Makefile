@@ -24,8 +24,8 @@ DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick long up bench chaos disaster format format-check lint types imports proto proto-lint generated \
-	reference pytest unit deploy-check dist pins clean distclean
+.PHONY: help demo test quick long up bench chaos disaster format format-check lint types imports proto proto-lint \
+	generated reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -44,9 +44,10 @@ bench: $(VENV)/.bench-installed ## the benchmark suite
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
 # Each part has a time limit, and runs even if another has failed.
+# Its clusters see the disk of a fixed size, as those of the tests do.
 # CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see chaos/README.md.
 chaos: $(DEVELOPMENT) $(PROGRAMS) ## the long chaos and simulation run
-	$(BIN)/python tools/run_chaos.py $(CHAOS)
+	FIXED_DISK_DEVICES=$$(stat -L -c %d "$${TMPDIR:-/tmp}") $(BIN)/python tools/run_chaos.py $(CHAOS)
 
 # The machine's own PostgreSQL is enough; tests/programs.yml has one where there is none.
 disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored from PostgreSQL
@@ -58,8 +59,8 @@ disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored
 
 # Installation and static checks run side by side. The tests then have the machine to themselves. Their seed is fixed,
 # so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
-STATIC_CHECKS = $(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports generated \
-	$(COMPILED)
+STATIC_CHECKS = $(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports \
+	generated $(COMPILED)
 test: export GARBAGETRUCK_TEST_SEED ?= 1
 test: export PYTHONHASHSEED ?= 1
 test: ## every check, and every test but the long ones; what CI calls
@@ -148,7 +149,8 @@ $(RUNTIME): requirements.txt deploy/requirements-build.txt pyproject.toml | $(BI
 # Every Python that a test starts shall see a disk of a fixed size.
 $(FIXED_DISK): tests/fixed_disk.py | $(BIN)/python
 	@site="$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')" && cp $< "$$site" \
-		&& echo 'import os; "FIXED_DISK_DEVICES" in os.environ and __import__("fixed_disk").install()' >"$$site/fixed_disk.pth"
+		&& echo 'import os; "FIXED_DISK_DEVICES" in os.environ and __import__("fixed_disk").install()' \
+		>"$$site/fixed_disk.pth"
 	@touch $@
 
 $(DEVELOPMENT): tests/requirements.txt | $(FIXED_DISK)

@@ -170,10 +170,16 @@ def pytest_runtest_makereport(item, call):
     """Empty the folder of a test that has passed. The folders of all tests together would take 11 GiB."""
     report = yield
     item.stash[_FAILED] = item.stash.get(_FAILED, False) or report.failed
-    if call.when == "teardown" and not item.stash[_FAILED] and (folder := item.funcargs.get("tmp_path")):
+    folder = item.funcargs.get("tmp_path") if call.when == "teardown" and not item.stash[_FAILED] else None
+    if folder and not _has_mount(folder):
         shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(exist_ok=True)  # so that no later test gets the same path
+        folder.mkdir(mode=0o700, exist_ok=True)  # so that no later test gets the same path
     return report
+
+
+def _has_mount(folder: Path) -> bool:
+    """What is mounted there may be the checkout."""
+    return sys.platform == "linux" and str(folder.resolve()) in Path("/proc/self/mountinfo").read_text()
 
 
 def pytest_sessionfinish(session):
