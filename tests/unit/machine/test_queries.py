@@ -1,7 +1,6 @@
 """Reading: pages in order of creation, fair turns for cleanups, numbers that add up, and no trace of having looked."""
 
 import sys
-import timeit
 
 import pytest
 
@@ -10,6 +9,7 @@ from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, Resource, Re
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
 from garbagetruck.cluster.machine.queries import LeaseFilter, ResourceFilter
 from garbagetruck.cluster.machine.tables import ResourceTable
+from tests.simulation.work import Work
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file
 
@@ -221,20 +221,22 @@ def test_queries_do_not_change_state(log: MachineDriver) -> None:
 def test_large_backlog_is_compact_and_fast_to_query(log: MachineDriver) -> None:
     """Its index keeps a name of each, and what is asked for costs what is read."""
 
-    def seconds_to_ask():
-        return min(timeit.repeat(lambda: next(log.machine.waiting("file")["default"]), number=100, repeat=9))
+    def work_to_ask():
+        work = Work()
+        with work.of("reader"):
+            assert next(log.machine.waiting("file")["default"]).name == "r0"
+        return work.counts.total()
 
-    count, times_s = 4_000, []
+    count, works = 4_000, []
     for start in range(0, count, 100):
         names = [f"r{number}" for number in range(start, start + 100)]
         granted = log.many(*(log.acquiring(name, cleanup=file(name)) for name in names))
         log.many(log.releasing(*(accepted(each, LeaseGranted).lease.id for each in granted)))
         if start in (0, count - 100):
-            times_s.append(seconds_to_ask())
+            works.append(work_to_ask())
     ready = state_of(log.machine).ready
     (held,) = ready.queues("default").values()
     assert log.machine.ready_counts() == {"file": count}
     assert sys.getsizeof(held) + sum(map(sys.getsizeof, held)) < 200 * count
-    assert next(log.machine.waiting("file")["default"]).name == "r0"
-    few_s, many_s = times_s
-    assert many_s < 6 * few_s, "a scan of all of them would take forty times as long"
+    among_few, among_many = works
+    assert 0 < among_many < 2 * among_few, "a scan of all of them would be forty times the work"
