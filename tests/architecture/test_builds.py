@@ -109,6 +109,7 @@ def test_a_wheel_built_from_the_sdist_is_the_same(wheel: Path, tmp_path: Path) -
     assert wheel_names(build("wheel", unpacked, tmp_path / "wheel")) == wheel_names(wheel)
 
 
+@pytest.mark.long
 def test_wheel_imports_from_its_own_environment(clean_environment: Path) -> None:
     script = (
         "import garbagetruck.cluster.machine, garbagetruck.storage, garbagetruck.v1.lease_pb2_grpc\n"

@@ -204,6 +204,7 @@ async def talking_to(rig: Rig) -> AsyncIterator[garbagetruck.Truck]:
         yield truck
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("handler", "point"),
     [("file", "in the handler"), *(pytest.param(*each, marks=pytest.mark.long) for each in LONG_CASES)],

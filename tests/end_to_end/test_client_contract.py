@@ -256,6 +256,7 @@ async def test_i11_refused_retry_leaves_outcome_unknown(driver):
         await driver("disconnect")
 
 
+@pytest.mark.long
 async def test_replaced_certificate_is_reloaded(driver, closed, tmp_path):
     files = {name: shutil.copy(path, tmp_path / name) for name, path in certificate_of(closed, "stranger").items()}
     await driver("connect", closed.api_certificates, tls=files, **PATIENT)
@@ -783,6 +784,7 @@ def responses(*batches, then=None):
     return stream
 
 
+@pytest.mark.long
 async def test_a_watch_yields_the_events_that_match(client, closed):
     name, other = names(2)
     first = next_index(closed.operator)

@@ -105,6 +105,7 @@ async def test_restore_drops_members_and_lagging_list_does_not(driver, three):
     assert await granting(driver) == third.address
 
 
+@pytest.mark.long
 async def test_nothing_is_learned_through_another_address(driver, three):
     """The node has recorded another address than the one that the client uses, as behind a balancer."""
     first, second, recorded = three
@@ -145,6 +146,7 @@ async def test_member_of_another_authority_gets_no_token(driver, tmp_path):
         await driver("disconnect")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("was_ours", [False, True])
 async def test_address_of_another_cluster_gets_no_call(driver, three, was_ours):
     first, second, _ = three

@@ -311,8 +311,10 @@ async def begin(holder, cluster):
 
 
 def for_each_holder(name, situations):
-    """The other holders cost a process each, so in `make test` they meet only the first situations."""
-    quick = {"python": situations, "node": situations[:2], "exec": situations[:1]}
+    """The other holders cost a process each, so in `make test` Node.js meets only the first of each table,
+    and `lease exec`, which has Python's client, only the very first.
+    """
+    quick = {"python": situations, "node": situations[:1], "exec": OBSTACLES[:1] * (situations is OBSTACLES)}
     rows = [
         pytest.param(holder, each, marks=[pytest.mark.long] * (each not in quick[holder]))
         for holder in HOLDERS

@@ -15,6 +15,8 @@ from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.prepared import prepare
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

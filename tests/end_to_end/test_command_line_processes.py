@@ -77,6 +77,7 @@ def test_unwritable_stdout_gives_one_line_error(cluster: LocalCluster) -> None:
     ]
 
 
+@pytest.mark.long
 def test_exec_forwards_signal_then_releases_lease(cluster: LocalCluster, run: Line, tmp_path: Path) -> None:
     # The child itself says that it is up: until its `exec` it has the shell's handler, and would miss the signal.
     script = f"exec 2>/dev/null; trap 'exit 9' TERM; sh -c ': > {tmp_path}/up; exec sleep 100' & wait"

@@ -20,6 +20,7 @@ from tests.support.waiting import eventually
 from tests.unit.observe.site import PAGES
 
 
+@pytest.mark.long
 async def test_follower_serves_pages_in_connection_flood(shared):
     leader = await shared.leader()
     node = next(each for each in shared.nodes.values() if each.id != leader)

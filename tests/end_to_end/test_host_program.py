@@ -273,6 +273,7 @@ def test_i17_green_threads_are_refused(monkeypatch, module, ask, patched):
         pass
 
 
+@pytest.mark.long
 async def test_blocks_that_begin_together_share_their_first_calls(truck, monkeypatch):
     requests, call = Counter(), Connection.call
 
@@ -289,6 +290,7 @@ async def test_blocks_that_begin_together_share_their_first_calls(truck, monkeyp
     assert (requests["FindFolderRequest"], requests["OpenSessionRequest"]) == (1, 1)
 
 
+@pytest.mark.long
 async def test_calls_in_line_fail_together_in_an_outage():
     async def job():
         async with truck.use("/somewhere"):
@@ -340,6 +342,7 @@ def test_i17_fork_from_c_is_refused_and_harms_nobody(truck):
     assert "uWSGI with --lazy-apps" in out
 
 
+@pytest.mark.long
 def test_fork_after_a_block_works_with_a_frozen_collector(truck):
     """Servers freeze it before they fork, so no reference cycle may hold on to gRPC."""
     _, errors = output_of("""
@@ -413,6 +416,7 @@ def test_child_works_although_its_parent_was_asking_a_silent_node(truck):
     assert "another library" not in errors
 
 
+@pytest.mark.long
 def test_end_and_fork_wait_for_the_exit_of_a_closed_generator(truck):
     out, _ = output_of("""
         import asyncio
@@ -451,6 +455,7 @@ def test_fork_waits_for_a_sent_exit_during_a_stall(shared, truck):
     """)
 
 
+@pytest.mark.long
 def test_fork_warns_that_another_librarys_calls_will_hang(truck):
     _, errors = output_of("""
         with garbagetruck.temp_file():

@@ -283,6 +283,7 @@ async def test_session_works_without_a_stream(attaching, case):
 # -- Warnings ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_names_are_escaped_in_warnings_and_errors(script):
     name = "a\nFORGED\u202e\x1b\x85\u2028z"
     task = {"id": "1", "kind": worker_pb2.TASK_KIND_OBSERVE, "path": name, "timeout_ms": 60_000}
@@ -333,6 +334,7 @@ async def test_records_decode_numbers_enums_and_nulls(script):
     assert refusals == ["lease: must be a lease, or its id as a string"] * 3
 
 
+@pytest.mark.long
 async def test_ending_watch_always_closes_stream(script):
     body = """
         const truck = await connect(given.address);
@@ -400,6 +402,7 @@ async def test_watch_survives_new_token_not_new_cluster(script):
     assert said == [1, 2, ["EventsLost", "EVENT_INDEX_TOO_OLD"], 4, ["GarbageTruckError", "UNAUTHENTICATED"]]
 
 
+@pytest.mark.long
 async def test_hold_for_a_time_is_never_silently_endless(script):
     body = """
         const truck = await connect(given.address);

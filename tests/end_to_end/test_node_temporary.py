@@ -628,6 +628,7 @@ async def test_i17_running_program_follows_a_copied_root(started, store_port, tm
 # -- keepAs and endTicket ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_keep_as_renames_what_the_block_alone_holds(run, cluster, folder):
     (folder / "old").touch(0o604)
     body = """
@@ -747,6 +748,7 @@ async def test_i1_keep_as_renames_nothing_under_another_reader(started, cluster,
             assert (read.path.exists(), (folder / "result").exists()) == (True, True)
 
 
+@pytest.mark.long
 async def test_keep_as_refuses_and_changes_nothing(run, folder):
     (folder / "taken").mkdir()
     (folder / "link").symlink_to("taken")
@@ -850,6 +852,7 @@ async def test_i14_keep_goes_on_when_its_caller_stops_waiting(started, cluster, 
         await running.rest()
 
 
+@pytest.mark.long
 async def test_block_whose_keep_is_acknowledged_does_not_fail(started, wire):
     body = """
         const closed = await connect();
@@ -898,6 +901,7 @@ async def test_aborted_hand_over_leaves_no_ticket(run):
     await until_gone(*await run(body))
 
 
+@pytest.mark.long
 async def test_hand_over_without_an_answer_leaves_no_ticket(started, cluster, wire):
     body = """await tempFile({ graceMs: 0 }, async (file) => {
         say(file);

@@ -29,6 +29,7 @@ def commands(heading):
     return [each.commands for each in blocks(PAGE) if each.heading == heading]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_trial_enforces_grants_and_cleans(tmp_path, nodes):
     (write_grants, up), second_terminal = commands("Try it")

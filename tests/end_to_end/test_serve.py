@@ -66,6 +66,7 @@ def test_an_empty_folder_is_refused_without_bootstrap(config: Path) -> None:
     assert "start each of its members once with --bootstrap" in told
 
 
+@pytest.mark.long
 def test_bootstrap_of_used_folder_is_refused(served: Path) -> None:
     code, told = serve(served, "--bootstrap")
     assert code == 1
@@ -156,6 +157,7 @@ def test_error_names_port_in_use(config: Path, part: str) -> None:
     assert port in json.loads(own_lines[-1])["reason"]
 
 
+@pytest.mark.long
 def test_a_damaged_journal_is_refused_by_name(served: Path) -> None:
     folder = served.parent / "n1" / "raft"
     damaged = max(folder.rglob("*.seg"))

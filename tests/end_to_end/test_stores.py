@@ -145,6 +145,7 @@ def test_i16_node_that_never_had_the_volume_cleans_nothing(tmp_path):
         assert not (root / "due").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_i14_moved_folder_keeps_its_keeps_and_owners(tmp_path, nodes):
     with LocalCluster(tmp_path / "old", nodes=nodes) as cluster, connected(cluster) as truck:

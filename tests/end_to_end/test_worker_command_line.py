@@ -12,6 +12,8 @@ from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 HANDLERS = """
 [handlers.brief]
 kind = "worker"
@@ -103,7 +105,6 @@ def test_command_worker_runs_waiting_cleanup(run, start, tmp_path):
     assert worker.wait(PATIENCE_S) == 0
 
 
-@pytest.mark.long
 def test_files_are_removed_on_their_host(run, start, root):
     worker = start("host", "--root", "scratch", "-o", "json")
     host = host_id(root)
@@ -119,7 +120,6 @@ def test_files_are_removed_on_their_host(run, start, root):
     assert "serves the handler 'host'" in run(f"worker disks --root {root}", exits=1)[1]
 
 
-@pytest.mark.long
 def test_i13_a_replaced_root_is_never_already_gone(run, start, root):
     worker = start("host", "--root", "scratch")
     host = host_id(root)
@@ -156,7 +156,6 @@ def test_root_flag_sets_host_of_per_host_cleanups(run, root, tmp_path):
     assert targets == [f"worker:/disks/{host}/b", f"worker:/disks/{other}/b"]
 
 
-@pytest.mark.long
 def test_refused_start_leaves_root_unbound(start, root):
     for arguments, said in {
         ("typo", "--root", "scratch"): "UNKNOWN_HANDLER",
@@ -170,7 +169,6 @@ def test_refused_start_leaves_root_unbound(start, root):
     assert start("disks", "--root", "scratch").poll() is None
 
 
-@pytest.mark.long
 def test_command_fails_if_root_loses_host_id(run, start, root, tmp_path):
     script = tmp_path / "remove"
     script.write_text(f'#!/bin/sh\nrm "$CLEANUP_PATH" && exit\nmv {HOST_FILE} ..\nexit 196\n')
@@ -185,7 +183,6 @@ def test_command_fails_if_root_loses_host_id(run, start, root, tmp_path):
     assert "has lost the host id" in until(lambda: run.json("resource get unmounted")["last_error"])
 
 
-@pytest.mark.long
 def test_an_idle_worker_ends_when_its_root_is_wiped(start, root):
     worker = start("disks", "--root", "scratch")
     (root / HOST_FILE).unlink()
@@ -193,7 +190,6 @@ def test_an_idle_worker_ends_when_its_root_is_wiped(start, root):
     assert "has lost the host id" in worker.notes()
 
 
-@pytest.mark.long
 def test_sigterm_lets_running_command_finish(run, start, tmp_path):
     worker = start("worker", "--", "sh", "-c", "touch began; until test -e go; do sleep 0.05; done")
     orphan(run, "graceful", "worker:path=graceful")
@@ -205,7 +201,6 @@ def test_sigterm_lets_running_command_finish(run, start, tmp_path):
     until(lambda: outcome(run, "graceful") == "deleted")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP", "SIGINT"])
 def test_i1_stopped_worker_leaves_no_process(run, start, tmp_path, how):
     worker = start("brief", "--", "sh", "-c", f"trap '' TERM; {ESCAPES}")
@@ -220,7 +215,6 @@ def test_i1_stopped_worker_leaves_no_process(run, start, tmp_path, how):
     assert has_exited(pid)
 
 
-@pytest.mark.long
 def test_cleanups_continue_with_closed_stdout(cluster, run):
     command = [*GARBAGETRUCK, "worker", "worker", "--", "sh", "-c", "echo out; echo err >&2; exit 196"]
     with subprocess.Popen(command, env=environment(cluster), stdout=subprocess.PIPE) as worker:

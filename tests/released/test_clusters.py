@@ -6,14 +6,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster_fixtures.ports import free_base_port
-from tests.cluster_fixtures.releases import NEWEST
 from tests.released.clusters import Up, restricted
-from tests.support.sizes import long_except
 
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/cluster.tgz"))
 
 
-@pytest.mark.parametrize("record", long_except(RECORDS, Path(__file__).with_name(NEWEST)), ids=lambda path: path.name)
+@pytest.mark.long
+@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
 def test_released_cluster_opens_whole(record, tmp_path):
     up, then = Up(tmp_path, free_base_port(3)), json.loads((record / "cluster.json").read_text())
     up.unpack(record / "cluster.tgz")

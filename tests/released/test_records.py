@@ -18,12 +18,15 @@ from garbagetruck.cli.app import app
 from tests.cluster_fixtures.releases import RELEASES
 from tests.released.records import database, machine_of_node, node_with, state_of, states_of_copy
 from tests.support.one_node import prepared, running, until_cleaned
+from tests.support.sizes import long_except
 
 LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8, "23adda1e": 9, "f422cee9": 10}
 """The highest feature level in each record's log. Level 6 adds only restores, which no record has."""
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/node.tgz"))
 assert {record.name for record in RECORDS} == LEVELS_USED.keys() == RELEASES.keys()
-pytestmark = pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
+OLDEST, *_, NEWEST = (Path(__file__).with_name(each) for each in RELEASES)
+each_record = pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
+oldest_and_newest = pytest.mark.parametrize("record", long_except(RECORDS, OLDEST, NEWEST), ids=lambda path: path.name)
 
 
 def expected(record, part):
@@ -57,6 +60,7 @@ async def serves(place, tokens):
     assert place.died == []
 
 
+@oldest_and_newest
 async def test_released_storage_restores_with_same_states(record, copy, tmp_path):
     then = expected(record, copy["kind"])
     assert await states_of_copy(copy) == then["states"]
@@ -67,12 +71,14 @@ async def test_released_storage_restores_with_same_states(record, copy, tmp_path
     await serves(place, then["tokens"])
 
 
+@each_record
 def test_released_copy_verifies(record, tmp_path):
     unpack(record / "copies.tgz", tmp_path)
     verified = CliRunner().invoke(app, ["snapshot", "verify", "--from", str(tmp_path / "copies")])
     assert verified.exit_code == 0, verified.output
 
 
+@each_record
 async def test_released_data_folder_serves_same_state(record, tmp_path):
     then, place = expected(record, "node"), prepared(tmp_path)
     unpack(record / "node.tgz", tmp_path)
@@ -82,6 +88,7 @@ async def test_released_data_folder_serves_same_state(record, tmp_path):
     await serves(place, then["tokens"])
 
 
+@oldest_and_newest
 async def test_a_plug_in_written_for_a_release_still_cleans(record, tmp_path, monkeypatch):
     installed = tmp_path / "plug_in-1.dist-info"
     installed.mkdir()

@@ -1,4 +1,6 @@
-"""The seeds that every run of the tests simulates, for each world."""
+"""The seeds that the tests simulate, for each world."""
 
-SEEDS = {"cluster": (1, 4, 13), "raft": range(1, 7)}
-"""`test_seeds_cover_the_parts` says what those of the cluster must have between them."""
+SEEDS = {"cluster": (1, 4), "raft": (1, 2, 4)}
+"""Those of every `make test`."""
+ALL_SEEDS = {"cluster": (1, 4, 7, 13), "raft": range(1, 7)}
+"""Those of `make long`. `test_seeds_cover_the_parts` says what those of the cluster must have between them."""

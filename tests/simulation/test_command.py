@@ -9,6 +9,7 @@ from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.raft.faults import Faults
 
 
+@pytest.mark.long
 def test_passing_seed_exits_zero_and_writes_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     history = tmp_path / "history.txt"
     assert main(["--world", "raft", "--seeds", "1", "--start", "2", "--history", str(history)]) == EXIT_PASSED
@@ -27,6 +28,7 @@ def test_violation_prints_seed_and_repeat_command(
     assert "seed 6" not in out, "it ends at the first violation"
 
 
+@pytest.mark.long
 def test_run_without_effective_fault_is_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Faults, "schedule", lambda self, until_ms: None)
     assert main(["--world", "raft", "--seeds", "1", "--faults", "kill"]) == EXIT_UNDECIDED

@@ -14,6 +14,7 @@ from garbagetruck.chaos.simulator.programs import episodes, jobs, program
 from garbagetruck.chaos.simulator.programs.faults import ProgramFaults
 from garbagetruck.chaos.simulator.programs.workers import Workers
 from garbagetruck.chaos.simulator.simulation import Simulation, simulate
+from tests.support.sizes import long_except
 
 EFFECTS = {
     "disk_alarm": "the disk of n1 is almost full",
@@ -52,7 +53,7 @@ def one_long_block_and_timers():
     return lambda running: next(jobs_of[running.name])(running)
 
 
-@pytest.mark.parametrize("kind", episodes.EPISODES)
+@pytest.mark.parametrize("kind", long_except(episodes.EPISODES, "disk_alarm", "other_store", "move", "restore"))
 def test_i12_i13_i16_episode_bites(kind, monkeypatch):
     if kind in episodes.PRESSURES:
         monkeypatch.setattr(program, "WORK_S", (16.0,))
@@ -65,6 +66,7 @@ def test_i12_i13_i16_episode_bites(kind, monkeypatch):
     assert has_line(result, EFFECTS[kind])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kinds", "effect"),
     [

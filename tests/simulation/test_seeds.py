@@ -14,8 +14,7 @@ from pysyncobj.node import Node
 
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command
-from tests.simulation.seeds import SEEDS
-from tests.support.sizes import long_except
+from tests.simulation.seeds import ALL_SEEDS, SEEDS
 
 
 @cache
@@ -23,22 +22,32 @@ def result_of(world, seed):
     return WORLDS[world](seed, ())
 
 
-@pytest.mark.parametrize(("world", "seed"), [(world, seed) for world in SEEDS for seed in SEEDS[world]])
+@pytest.mark.parametrize(
+    ("world", "seed"),
+    [
+        pytest.param(world, seed, marks=[pytest.mark.long] * (seed not in SEEDS[world]))
+        for world, seeds in ALL_SEEDS.items()
+        for seed in seeds
+    ],
+)
 def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold(world, seed):
     result = result_of(world, seed)
     assert result.violations == (), repeat_command(world, seed)
+    assert world == "raft" or result.verdict is RunOutcome.PASSED, "its faults had no effect"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("world", SEEDS)
 def test_seeds_differ_and_faults_take_effect(world):
-    results = [result_of(world, seed) for seed in SEEDS[world]]
+    results = [result_of(world, seed) for seed in ALL_SEEDS[world]]
     assert len({each.fingerprint for each in results}) == len(results)
     assert sum(each.verdict is RunOutcome.PASSED for each in results) > len(results) / 2
     for untouched in (" restored=0 ", " dark=0 ", " terms=1 "):
         assert any(untouched not in each.summary for each in results)
 
 
-@pytest.mark.parametrize("world", long_except(SEEDS, "raft"))
+@pytest.mark.long
+@pytest.mark.parametrize("world", SEEDS)
 def test_seed_repeats_under_other_hash_seed(world, tmp_path):
     _, *arguments = repeat_command(world, 4).replace("history.txt", str(tmp_path / "history")).split()
     environment = {**os.environ, "PYTHONHASHSEED": "2"}
@@ -58,15 +67,16 @@ def test_jumps_of_the_real_clocks_do_not_matter(monkeypatch):
     assert (pysyncobj.syncobj.monotonicTime, pysyncobj.syncobj.random, Node.__hash__) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "sign",
     [
         *(f" {count}=[1-9]" for count in ("brakes", "confirmed", "promised", "outside", "changes")),
-        *(" brakes=0", "kill_at_step", "is restored at", "fault refuse", "brake_engaged"),
+        *(" brakes=0", "kill_at_step", "is restored at", "fault refuse", " at the step ", "brake_engaged"),
     ],
 )
 def test_seeds_cover_the_parts(sign):
-    assert any(re.search(sign, line) for seed in SEEDS["cluster"] for line in result_of("cluster", seed).history)
+    assert any(re.search(sign, line) for seed in ALL_SEEDS["cluster"] for line in result_of("cluster", seed).history)
 
 
 def test_programs_is_the_same_world():

@@ -71,6 +71,7 @@ class Distant(Simulation):
         self._network.conditions.cut.update(itertools.permutations(self._plan.nodes, 2))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("round_trip_ms", "sync_ms", "loaded"), [(80, 1, True), (150, 50, True), (250, 1, False), (250, 50, True)]
 )

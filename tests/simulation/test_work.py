@@ -35,10 +35,15 @@ def git(*arguments):
     return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=False).stdout
 
 
-def test_work_is_as_recorded():
+@pytest.mark.parametrize(
+    "names", [("heartbeat", "temp_file", "file"), pytest.param(work.NAMES, marks=pytest.mark.long)], ids=["some", "all"]
+)
+def test_work_is_as_recorded(names):
+    """A block has an acquire, a release and a deletion, so its row stands for most others."""
     # In a process of its own, because caches and logging are as earlier tests have left them.
-    counted = json.loads(subprocess.check_output([sys.executable, "-m", work.__name__], cwd=ROOT))
-    recorded = json.loads(work.RECORD.read_text())
+    program = f"from {work.__name__} import as_json; print(as_json({names}))"
+    counted = json.loads(subprocess.check_output([sys.executable, "-c", program], cwd=ROOT))
+    recorded = {row: figures for row, figures in json.loads(work.RECORD.read_text()).items() if row in names}
 
     assert {row: {*figures} for row, figures in counted.items()} == {
         row: {name for name in figures if work.COUNTS_INSTRUCTIONS or not name.endswith("_instructions")}

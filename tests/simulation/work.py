@@ -299,6 +299,7 @@ ROWS = {
     "life": (life, REPEATS, 1, True),
     "life_in_batch": (lives, 2, TOGETHER, True),
 }
+NAMES = (*ROWS, "file", "idle_second")
 
 
 def count_row(name):
@@ -382,16 +383,26 @@ def figures(counts):
     return {name: round(total, 2 if name == "log_entries" else None) for name, total in sorted(totals.items()) if total}
 
 
-def main(argument=""):
+def as_json(names):
+    """It takes the process for its own."""
+    _take_process()
+    return json.dumps({name: figures(count(name)) for name in names}, indent=2)
+
+
+def _take_process():
     gc.disable()
     configure_logs(level="info", log_format="json", node_id="n", stream=io.StringIO(), wall_ns=lambda: 0)
+
+
+def main(argument=""):
     if argument not in ("", "--record"):
+        _take_process()
         counts = count(argument)
         rows = [(each, who, name) for (who, what, name), each in counts.items() if what == "instructions"]
         for instructions, who, name in sorted(rows, reverse=True):
             print(f"{who:8} {instructions:6.0f} instructions {counts[who, 'calls', name]:6.1f} calls  {name}")
         return
-    text = json.dumps({name: figures(count(name)) for name in (*ROWS, "file", "idle_second")}, indent=2)
+    text = as_json(NAMES)
     if argument:
         assert COUNTS_INSTRUCTIONS, "the record is made with Python 3.11"
         RECORD.write_text(f"{text}\n")

@@ -43,6 +43,7 @@ def made(installed: Binaries, reachable_folder: Path) -> Iterator[EmbeddedPostgr
     server.stop()
 
 
+@pytest.mark.long
 async def test_restart_keeps_port_and_data(made: EmbeddedPostgres, installed: Binaries) -> None:
     made.start()
     rig = PostgresRig(made)

@@ -82,6 +82,7 @@ async def patiently(call):
                 return await call()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("table", ["archive_entries", pytest.param("snapshot_chunks", marks=pytest.mark.long)])
 async def test_recovers_from_server_kill_during_copy(rig: PostgresRig, server: EmbeddedPostgres, table: str) -> None:
     of = header(3)
@@ -113,6 +114,7 @@ async def test_recovers_from_server_kill_during_copy(rig: PostgresRig, server: E
         assert len(left) == 1, "what was half written is gone since the same node began again"
 
 
+@pytest.mark.long
 async def test_recovers_from_long_server_freeze(storage: Storage, server: EmbeddedPostgres, rig: PostgresRig) -> None:
     await archive(storage, 4)
     async with rig.open(**SHORT) as hasty:
@@ -129,6 +131,7 @@ async def test_recovers_from_long_server_freeze(storage: Storage, server: Embedd
     assert await archived(storage, 1) == entries(1, span.next_index + 3)
 
 
+@pytest.mark.long
 async def test_close_is_bounded_when_server_is_frozen(rig: PostgresRig, server: EmbeddedPostgres) -> None:
     async with rig.open() as storage:
         await storage.incarnations.reserve(FIRST, by="n1")

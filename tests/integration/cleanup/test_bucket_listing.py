@@ -67,6 +67,7 @@ async def test_broken_botocore_is_named(capsys, monkeypatch):
     assert (code, "botocore cannot be imported" in said) == (1, True)
 
 
+@pytest.mark.long
 async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
     monkeypatch.setattr(listing, "PAGE_KEYS_MAX", 2)
     for key in (*ODD, ODD[0], "up/gone", "up-old/1", "other", "up/.garbagetruck-probe-1"):

@@ -103,6 +103,7 @@ async def test_i1_removal_stops_at_other_device(
     assert len(list(tree.parent.glob("*/a/b/c/*"))) == 3
 
 
+@pytest.mark.long
 async def test_deep_tree_needs_few_descriptors(handler, root, tree):
     """Deeper than the longest path and than Python's stack."""
     descriptor = os.open(tree, os.O_RDONLY)

@@ -167,6 +167,7 @@ async def test_fencing_tokens_survive_kill(
     assert target.exists()
 
 
+@pytest.mark.long
 async def test_retry_finishes_with_other_device_number(root, target, leader, monkeypatch):
     kill_at(root, "after rename")
     look = removal.look

@@ -316,6 +316,7 @@ async def test_each_early_purge_is_logged(tmp_path, disk, monkeypatch):
     assert space.purged_early_wall_ms == pytest.approx(time.time() * 1_000, abs=60_000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_floor", [True, False])
 async def test_only_a_floor_keeps_a_fake_disk_from_filling(tmp_path, disk, has_floor):
     purger, free = keeping_free(5) if has_floor else Purger(0), []

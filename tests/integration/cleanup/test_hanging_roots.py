@@ -100,6 +100,7 @@ async def test_i4_large_removals_do_not_block_observe(
         await files.stop()
 
 
+@pytest.mark.long
 async def test_hanging_root_does_not_block_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: threading.Event
 ) -> None:

@@ -182,6 +182,7 @@ def use_process(folder, command):
     (folder / "aws-config").write_text(f"[default]\ncredential_process = {command}\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "source", ["variables", "profile", "process", "role", "web identity", "sign-on", "container", "instance"]
 )
@@ -197,6 +198,7 @@ async def test_machines_credentials_are_found(tmp_path, monkeypatch, source):
     assert set(signers) == {("ASIAISSUED", "token")}
 
 
+@pytest.mark.long
 async def test_given_session_token_is_signed():
     store, signers = watched_store("tmp/42")
     given = {"access_key_id": "GIVEN", "secret_access_key": "secret", "session_token": "token"}
@@ -205,6 +207,7 @@ async def test_given_session_token_is_signed():
     assert set(signers) == {("GIVEN", "token")}
 
 
+@pytest.mark.long
 async def test_expiring_credentials_are_renewed(tmp_path, monkeypatch):
     monkeypatch.setattr(aws, "CREDENTIALS_PAUSE_S", 0.0)
     use_process(tmp_path, f"cat '{tmp_path}/keys.json'")
@@ -221,6 +224,7 @@ async def test_expiring_credentials_are_renewed(tmp_path, monkeypatch):
             await eventually(signs)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["sh -c 'echo hush >&2; false'", "echo hush", "/nowhere/login"])
 async def test_failing_source_fails_only_the_request(tmp_path, command):
     use_process(tmp_path, command)
@@ -244,6 +248,7 @@ def login(tmp_path):
     (tmp_path / "hangs").write_text("")
 
 
+@pytest.mark.long
 async def test_source_that_hangs_once_is_run_again(login, monkeypatch):
     monkeypatch.setattr(aws, "CREDENTIALS_WAIT_S", 0.1)
     login.write_text("1")
@@ -260,6 +265,7 @@ async def test_source_that_hangs_once_is_run_again(login, monkeypatch):
         first.cancel()
 
 
+@pytest.mark.long
 async def test_last_keys_serve_while_their_renewal_hangs(login, monkeypatch):
     monkeypatch.setattr(aws, "CREDENTIALS_PAUSE_S", 0.0)
     login.write_text("3")  # botocore runs it twice for the first keys

@@ -208,6 +208,7 @@ async def test_i1_no_delete_when_listing_ignores_prefix(parameters: dict[str, st
     assert [each for each in asked if not each.startswith("GET")] == []
 
 
+@pytest.mark.long
 async def test_silent_store_times_out() -> None:
     async def silent(_request: web.Request) -> web.StreamResponse:
         await asyncio.Event().wait()

@@ -177,6 +177,7 @@ async def test_latest_version_stays_until_older_are_deleted():
     assert deleted_alone(vendor).count(JOB[0]) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fence", ["version", "none"])
 async def test_slow_down_does_not_disable_batching(fence):
     vendor = Batching(*JOB)
@@ -240,6 +241,7 @@ async def start_together(handler, monkeypatch, deposed=lambda _key: False):
     return [asyncio.create_task(handler.clean(call)) for call in calls]
 
 
+@pytest.mark.long
 async def test_a_lone_object_needs_neither_probe_nor_batch():
     vendor = Batching(JOB[0])
     assert await cleaned(vendor) == DONE
@@ -265,6 +267,7 @@ async def test_i8_shared_batch_keeps_attempts_independent(monkeypatch):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hanging", ["delete_batch", "_ask_versioning"])
 async def test_hanging_shared_request_blocks_one_attempt(hanging, monkeypatch):
     vendor, hangs, request = Batching(*JOB), asyncio.Event(), getattr(Store, hanging)
@@ -288,6 +291,7 @@ async def test_hanging_shared_request_blocks_one_attempt(hanging, monkeypatch):
         await asyncio.gather(*tasks, *ending, return_exceptions=True)
 
 
+@pytest.mark.long
 async def test_cancelled_batch_sender_fails_no_other_attempt(monkeypatch):
     vendor = Batching(*JOB)
 

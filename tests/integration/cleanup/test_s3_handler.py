@@ -100,6 +100,7 @@ async def test_i13_deletion_markers_hide_no_object_of_a_prefix(versioned: Bucket
     assert {key for key, _ in await versioned.versions()} == {f"tmp/job/{number:02}" for number in range(25)}
 
 
+@pytest.mark.long
 async def test_large_prefix_takes_several_attempts(plain: Bucket) -> None:
     for number in range(7):
         await plain.write(f"tmp/job/{number}")
@@ -187,6 +188,7 @@ async def test_i5_version_fence_requires_versioning(plain: Bucket) -> None:
 # -- failures ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_unreachable_store_is_retryable_failure(plain: Bucket, closed_port) -> None:
     async with plain.handler("etag", endpoint_url=f"http://127.0.0.1:{closed_port}") as handler:
         with pytest.raises(ObservationError) as caught:
@@ -218,6 +220,7 @@ async def problems_of(bucket: Bucket, fence: str, **options: object) -> list[str
     return list(await asyncio.to_thread(handler.check))
 
 
+@pytest.mark.long
 async def test_check_passes_valid_configuration(plain: Bucket, versioned: Bucket) -> None:
     assert await problems_of(plain, "etag") == []
     assert await problems_of(plain, "none", buckets={plain.name: ["tmp/", "in/"]}) == []

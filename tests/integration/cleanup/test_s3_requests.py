@@ -82,6 +82,7 @@ async def clean(handler, keys):
 # -- counts -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @FENCES
 @pytest.mark.parametrize("uploads", [True, False])
 async def test_neighbours_share_their_requests(minio, folder, fence, uploads):
@@ -99,6 +100,7 @@ async def test_neighbours_share_their_requests(minio, folder, fence, uploads):
     assert await minio.keys() == {*keys[:200], *keys[240:]}
 
 
+@pytest.mark.long
 @FENCES
 async def test_scattered_keys_are_listed_once(minio, folder, fence, monkeypatch):
     monkeypatch.setattr(store, "PAGE_MAX", 5)
@@ -111,6 +113,7 @@ async def test_scattered_keys_are_listed_once(minio, folder, fence, monkeypatch)
     assert (lists(sent), sent["HeadObject"], sent["DeleteObject"]) == (20 + 2, 20 - 2, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fence", ["version"])
 async def test_prefixes_share_all_lists_but_the_last(minio, folder, fence):
     await fill(minio, folder, [f"{key}/a" for key in KEYS])
@@ -121,6 +124,7 @@ async def test_prefixes_share_all_lists_but_the_last(minio, folder, fence):
     assert lists(sent) == len(KEYS) + 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fence", ["version"])
 async def test_lone_object_takes_three_lists(minio, fence):
     await minio.write(KEYS[0])
@@ -139,6 +143,7 @@ class Named(Batching):
         return answer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "fence", "expected"),
     [(Named, "version", 4), (Named, "etag", 4), (Named, "none", 4), (Google, "gcs", 4), (Batching, "version", 64)],
@@ -179,6 +184,7 @@ async def test_i13_batch_observes_what_single_looks_do(request, server, fence, s
             assert list(map(str, await answers(handler.observe_all, named(places)))) == list(map(str, alone))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fence", ["version"])
 async def test_upload_that_only_its_key_lists_is_aborted(minio, fence, monkeypatch):
     """As after a restart of MinIO, or on another of its servers."""
@@ -257,6 +263,7 @@ async def test_shared_lists_stay_below_the_allowed_prefixes():
     assert asked == {"in/", "tmp/", None}
 
 
+@pytest.mark.long
 async def test_denied_shortcuts_are_not_tried_again():
     vendor, denied = Batching(*KEYS), Counter()
 
@@ -274,6 +281,7 @@ async def test_denied_shortcuts_are_not_tried_again():
     assert denied == at_first == {"GET": 2, "HEAD": 3}
 
 
+@pytest.mark.long
 async def test_slow_down_puts_the_batch_off():
     vendor = Batching(*KEYS)
     async with vendor.served() as bucket, bucket.handler("version", uploads=False) as handler:
@@ -294,6 +302,7 @@ async def test_i8_calls_of_a_batch_fail_alone():
     assert (type(refused), type(deposed), list(vendor.objects)) == (InvalidParametersError, NotStarted, KEYS[:1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", ["observe", "clean"])
 async def test_hanging_requests_hold_back_only_their_key(step, monkeypatch):
     vendor, pages, told = Batching(*KEYS), Store._pages, asyncio.Queue()

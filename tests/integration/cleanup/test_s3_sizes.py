@@ -36,6 +36,7 @@ async def plant(bucket, keys, size):
         await bucket.write(key, b"x" * size)
 
 
+@pytest.mark.long
 async def test_all_versions_count_and_markers_do_not(server):
     async with bucket_of(server, versioned=True) as bucket, bucket.handler("version") as handler:
         for size in (100, 20):
@@ -46,6 +47,7 @@ async def test_all_versions_count_and_markers_do_not(server):
         assert await sizes(handler, BELOW) == (None, Verdict.ALREADY_GONE, 0)
 
 
+@pytest.mark.long
 async def test_each_portion_reports_its_own_bytes(server):
     async with bucket_of(server, versioned=True) as bucket, bucket.handler("version", objects_max=3) as handler:
         await plant(bucket, JOB, 10)
@@ -53,6 +55,7 @@ async def test_each_portion_reports_its_own_bytes(server):
         assert await sizes(handler, BELOW) == (20, Verdict.DONE, 20)
 
 
+@pytest.mark.long
 async def test_attempts_that_share_a_batch_report_their_own_bytes(minio_server):
     async with bucket_of(minio_server, versioned=True) as bucket, bucket.handler("version") as handler:
         for size, key in enumerate(JOB):
@@ -61,6 +64,7 @@ async def test_attempts_that_share_a_batch_report_their_own_bytes(minio_server):
         assert told == [(size, Verdict.DONE, size) for size in range(4)]
 
 
+@pytest.mark.long
 async def test_a_bucket_without_versions_is_known_by_its_answers(server):
     async with bucket_of(server, versioned=False) as bucket, bucket.handler("none") as handler:
         await plant(bucket, ["tmp/42", *JOB], 10)
@@ -112,6 +116,7 @@ async def test_objects_of_a_failed_batch_count_once():
         assert await sizes(handler, BELOW) == (4, Verdict.DONE, 4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fence", "requests"), [("version", 16), ("none", 13)])
 async def test_sizes_take_no_request(minio_server, fence, requests):
     """The numbers are those of the handler before it reported sizes."""

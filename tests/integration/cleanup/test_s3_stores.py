@@ -94,6 +94,7 @@ async def test_etag_fence_works_where_if_match_is_honored(vendor, options):
     assert (store.objects, store.markers) == ({}, set())
 
 
+@pytest.mark.long
 async def test_conditional_policy_needs_probe_object():
     async with AmazonWithPolicy("tmp/42").served() as bucket:
         await assert_disabled(bucket, "etag", "probe_object = true")
@@ -130,6 +131,7 @@ async def test_i5_minio_disables_etag_fence(minio):
     assert await minio.versions() == []
 
 
+@pytest.mark.long
 async def test_one_missing_bucket_does_not_disable_the_others(minio):
     await minio.write("tmp/42")
     async with minio.handler("version", buckets={"absent-bucket": ["*"], minio.name: ["*"]}) as handler:
@@ -140,6 +142,7 @@ async def test_one_missing_bucket_does_not_disable_the_others(minio):
 # -- what an attempt comes to -----------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_prefix_cleanup_aborts_uploads_on_minio(minio):
     other = await minio.begin_upload("tmp/job-2/1")
     for key in JOB[:3]:
@@ -179,6 +182,7 @@ async def test_locked_object_does_not_block_rest_of_prefix(minio, lock):
     assert await bucket.read(JOB[0]) == b"new", "the locked version stays hidden"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", ["minio", "versioned"])
 async def test_versions_and_markers_go_in_batches(store, minio, versioned, monkeypatch):
     bucket = minio if store == "minio" else versioned
@@ -259,6 +263,7 @@ async def test_slow_down_postpones_by_retry_after():
     assert caught.value.again_in_s == 90
 
 
+@pytest.mark.long
 async def test_attempt_reports_progress_before_deadline():
     store = Amazon(*JOB, *(f"{key}b" for key in JOB))
 
@@ -281,6 +286,7 @@ async def test_deletes_without_progress_fail():
 # -- the machine's credentials ----------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_credentials_are_reloaded_after_start(minio, tmp_path, monkeypatch):
     for name in [each for each in os.environ if each.startswith("AWS_")]:
         monkeypatch.delenv(name)

@@ -335,6 +335,7 @@ async def test_row_level_failure_blames_only_its_target(database, obstacle):
     assert (result.verdict, result.retryable, result.of_target) == (Verdict.FAILED, True, obstacle != "table lock")
 
 
+@pytest.mark.long
 async def test_contended_quota_row_needs_no_second_attempt(database):
     await database.execute("INSERT INTO uploads SELECT generate_series(1, 64), 50")
     await database.execute("CREATE TABLE quota AS SELECT 64 AS used")

@@ -54,6 +54,7 @@ async def cleaned(database: Database, tls: str) -> CleanupResult:
         return await handler.clean(call_of(handler, {"id": "42"}, identity=await handler.observe({"id": "42"})))
 
 
+@pytest.mark.long
 async def test_database_is_verified_by_named_authority(server_with_tls: EmbeddedPostgres, folder: Path) -> None:
     async with Database(server_with_tls, "tls").made() as database:
         await database.write(42, 50)

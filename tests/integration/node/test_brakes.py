@@ -4,6 +4,7 @@ import asyncio
 import socket
 
 import aiohttp
+import pytest
 
 import garbagetruck
 from garbagetruck.client.records.overview import CleanupSettings, CleanupStatus
@@ -40,6 +41,7 @@ async def orphan(node: ServerNode, name: str, handler: str) -> None:
     await node.core.queue.submit((acquire, release), timeout_s=5)
 
 
+@pytest.mark.long
 async def test_unknown_handler_is_reported_without_attempts(
     place: Place,
 ) -> None:
@@ -60,6 +62,7 @@ async def test_unknown_handler_is_reported_without_attempts(
     assert place.died == []
 
 
+@pytest.mark.long
 async def test_breaker_opens_on_outage_and_closes_on_request(tmp_path, request):
     down = socket.socket()
     request.addfinalizer(down.close)

@@ -64,6 +64,7 @@ def set_namespace(channel: aio.Channel, timeout_s: float | None, request_id: str
     return namespace_pb2_grpc.NamespaceServiceStub(channel).Set(request, timeout=timeout_s)
 
 
+@pytest.mark.long
 async def test_no_leader_is_reported_within_timeout(alone):
     async def check(ask, timeout_s, request_id):
         took_s = 60

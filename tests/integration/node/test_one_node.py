@@ -61,6 +61,7 @@ async def test_a_drain_waits_for_the_address_book(place, monkeypatch):
         assert [each.id for each in AddressBook(place.folder / "n1").load().places] == ["n1"]
 
 
+@pytest.mark.long
 async def test_drained_node_refuses_calls_and_keeps_state(place: Place) -> None:
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
@@ -102,6 +103,7 @@ async def test_restart_recovers_from_snapshot_and_log(place: Place) -> None:
     assert place.died == []
 
 
+@pytest.mark.long
 async def test_empty_snapshots_prevent_start(place: Place) -> None:
     """Hazard 6."""
     async with running(place, bootstrap=True, snapshot_entries=100, segment_bytes=65_536) as node:
@@ -162,6 +164,7 @@ async def test_no_task_and_no_thread_outlives_a_node(place: Place) -> None:
     assert not {thread.name for thread in set(threading.enumerate()) - threads if thread.name.startswith("raft")}
 
 
+@pytest.mark.long
 async def test_drain_waits_for_running_cleanup(tmp_path: Path) -> None:
     called, answered = asyncio.Event(), asyncio.Event()
 
@@ -216,6 +219,7 @@ async def test_metrics_and_probes_reflect_node_state(place: Place) -> None:
             assert (await answer.json())["reasons"] == ["the node is shutting down"]
 
 
+@pytest.mark.long
 async def test_oversize_forwarded_operation_fails_alone(place):
     async with running(place, bootstrap=True) as node:
         await node.become_ready()

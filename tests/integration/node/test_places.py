@@ -17,6 +17,7 @@ from tests.unit.api.callers import grant, token
 from tests.unit.cli.running import as_printed
 
 
+@pytest.mark.long
 async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
     place, old, new, grants = prepared(tmp_path / "up"), tmp_path / "old", tmp_path / "new", tmp_path / "grants.toml"
     (tmp_path / "alias").symlink_to("new")
@@ -59,6 +60,7 @@ async def test_grant_follows_a_root_once_its_move_is_accepted(tmp_path):
         assert (await as_printed(check)).output.count("allows nothing") == 1
 
 
+@pytest.mark.long
 async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(tmp_path, monkeypatch):
     place = prepared(tmp_path / "up")
     async with running(place, bootstrap=True) as node, garbagetruck.connect(place.api, timeout=30) as truck:

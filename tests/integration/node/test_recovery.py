@@ -149,6 +149,7 @@ async def test_i2_i5_i9_restore_keeps_state_and_files(disaster: Disaster, tmp_pa
     assert disaster.place.died == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("unchanged")
 async def test_restored_folder_can_be_restored_again(disaster: Disaster, tmp_path: Path) -> None:
     disaster.restore(tmp_path / "second")
@@ -173,6 +174,7 @@ def test_i9_second_restore_passes_the_configured_incarnation(disaster: Disaster,
         disaster.config.write_text(content)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("unchanged")
 def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -> None:
     new, empty = tmp_path / "new", tmp_path / "empty"

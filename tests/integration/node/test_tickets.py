@@ -69,6 +69,7 @@ async def test_i12_disk_alarm_admits_the_receivers_of_tickets(site):
         await eventually(lambda: not any(path.exists() for path, _ in uploads))
 
 
+@pytest.mark.long
 async def test_refused_renewal_of_a_ticket_places_no_hold(site):
     async with site.running():
         path, _ = await site.upload(3)
@@ -83,6 +84,7 @@ async def test_refused_renewal_of_a_ticket_places_no_hold(site):
         await eventually(lambda: not path.exists())
 
 
+@pytest.mark.long
 async def test_check_of_grants_counts_no_ticket_as_stranded(site):
     (narrower := site.place.folder / "narrower.toml").write_text(grant("app", "client", ["default"], cleanups=["*"]))
     async with site.running():
@@ -90,6 +92,7 @@ async def test_check_of_grants_counts_no_ticket_as_stranded(site):
         assert "cannot be renewed" not in (await site.run(f"access check {narrower}")).output
 
 
+@pytest.mark.long
 async def test_admin_releases_a_ticket_and_erases_its_thing(site):
     async with site.running():
         await site.run("namespace set default --grace-min 1h")

@@ -33,6 +33,7 @@ async def use_level_2(node: ServerNode) -> None:
     await node.core.queue.submit((NoteDigest(index, 7),), timeout_s=20)
 
 
+@pytest.mark.long
 async def test_unused_feature_level_can_be_lowered(place: Place) -> None:
     levels = []
     for bootstrap, node_settings in ((True, BEFORE_CHRONICLES), (False, OLDER), (False, {})):
@@ -90,6 +91,7 @@ async def test_level_1_node_refuses_level_2_snapshot(place: Place) -> None:
     assert place.died == []
 
 
+@pytest.mark.long
 async def test_poison_entry_can_be_skipped_as_advised(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Machine.apply
 

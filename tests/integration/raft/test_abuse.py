@@ -107,6 +107,7 @@ async def test_invalid_traffic_is_counted_and_logged_once(tmp_path: Path) -> Non
         assert {cause: told[cause] for cause in REFUSED} == dict.fromkeys(REFUSED, 1)
 
 
+@pytest.mark.long
 async def test_random_bytes_are_refused_and_cost_no_memory(tmp_path: Path) -> None:
     chance = random.Random(2026)
     async with working(tmp_path) as (nodes, victim):
@@ -153,6 +154,7 @@ async def test_slow_handshake_times_out(tmp_path: Path) -> None:
         assert nodes.replicas[victim].refusals["greeting too slow"] == 1
 
 
+@pytest.mark.long
 async def test_oversize_frame_is_refused_before_buffering(tmp_path: Path) -> None:
     """The test connects as the member n3."""
     async with trio(tmp_path, SETTINGS) as nodes:

@@ -58,6 +58,7 @@ async def test_no_leadership_transfer_to_learner(tmp_path: Path) -> None:
         assert not await nodes.replicas[leader].transfer_leadership("n4")
 
 
+@pytest.mark.long
 async def test_removed_voter_learns_of_removal(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()
@@ -74,6 +75,7 @@ async def test_removed_voter_learns_of_removal(tmp_path: Path) -> None:
         await nodes.applied(b"without it")
 
 
+@pytest.mark.long
 async def test_removed_node_is_refused_and_logged_once(tmp_path: Path) -> None:
     with structlog.testing.capture_logs() as lines:
         async with trio(tmp_path) as nodes:
@@ -94,6 +96,7 @@ async def test_removed_node_is_refused_and_logged_once(tmp_path: Path) -> None:
             await nodes.applied(b"on", by=["n1", "n2"])
 
 
+@pytest.mark.long
 async def test_a_cluster_shrinks_to_one_and_grows_again(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         for gone in ("n3", "n2"):
@@ -239,6 +242,7 @@ async def test_returning_node_follows_leader_with_new_disk(tmp_path: Path) -> No
         await nodes.voters(*IDS, "n4")
 
 
+@pytest.mark.long
 async def test_voters_survive_restart_with_stale_founders(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         await nodes.join("n4")
@@ -262,6 +266,7 @@ async def test_voters_survive_restart_with_stale_founders(tmp_path: Path) -> Non
         await nodes.applied(b"on")
 
 
+@pytest.mark.long
 async def test_late_joiner_gets_voters_from_snapshot(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         await remove(nodes, "n3")

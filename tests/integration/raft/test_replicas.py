@@ -65,6 +65,7 @@ async def test_i2_leader_stop_loses_no_acknowledged_entry(tmp_path: Path) -> Non
         assert all(nodes.recorders[node_id].payloads == [b"before", b"after"] for node_id in nodes.replicas)
 
 
+@pytest.mark.long
 async def test_restarted_node_replays_whole_log(tmp_path: Path) -> None:
     async with trio(tmp_path, CALM) as nodes:
         leader = await nodes.leader()

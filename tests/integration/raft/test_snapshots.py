@@ -91,6 +91,7 @@ async def test_log_is_compacted_to_two_snapshots(tmp_path: Path) -> None:
         assert all(nodes.recorders[node_id].restored == [] for node_id in IDS)
 
 
+@pytest.mark.long
 async def test_restart_loads_newest_snapshot(tmp_path: Path) -> None:
     async with trio(tmp_path, SMALL) as nodes:
         load = Load(nodes)

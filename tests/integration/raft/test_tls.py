@@ -131,6 +131,7 @@ async def test_tls_1_2_is_refused(tmp_path: Path) -> None:
     await nodes.stop("n1")
 
 
+@pytest.mark.long
 async def test_stalled_handshake_times_out(tmp_path: Path) -> None:
     async with trio(tmp_path, tls=certificates(tmp_path / "tls", *IDS), starting=["n1"]) as nodes:
         assert await call(nodes.port("n1"), None) == b""

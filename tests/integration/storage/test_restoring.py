@@ -245,6 +245,7 @@ async def test_one_of_two_concurrent_restores_wins(cluster: Kept, tmp_path: Path
     assert not (tmp_path / f"new-{lost}").exists()
 
 
+@pytest.mark.long
 async def test_skips_damaged_snapshot_reports_damaged_entry(cluster: Kept, tmp_path: Path) -> None:
     async with cluster.open() as storage:
         newest, *_ = await storage.snapshots.whole()

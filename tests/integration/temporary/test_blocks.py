@@ -156,6 +156,7 @@ def test_session_that_was_closed_is_opened_again(admin):
         assert second.lease.session_id != first.lease.session_id
 
 
+@pytest.mark.long
 def test_many_ttls_leave_few_sessions(admin):
     for ttl in range(100, 112):
         with temp_file(ttl=ttl) as file:
@@ -405,6 +406,7 @@ def test_tickets_pass_the_limit_of_one_holder(node, admin):
 # -- Forks -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_child_connects_only_outside_of_blocks():
     source = """
         import garbagetruck, multiprocessing
@@ -434,6 +436,7 @@ def test_child_connects_only_outside_of_blocks():
     assert "below its parent's block" in within
 
 
+@pytest.mark.long
 def test_programs_of_the_manual_run():
     source = "".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/temporary.md").read_text(), re.DOTALL))
     with python(source) as program:

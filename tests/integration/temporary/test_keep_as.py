@@ -36,6 +36,7 @@ def mode_of(path):
     return stat.S_IMODE(path.stat().st_mode)
 
 
+@pytest.mark.long
 def test_a_read_only_volume_is_named_as_such(tmp_path):
     mounts = Mounts(tmp_path)
     mounts.memory(tmp_path, "ro")
@@ -211,6 +212,7 @@ async def test_i1_ticket_that_is_made_meanwhile_keeps_its_file(folder, monkeypat
             assert got.path.exists()
 
 
+@pytest.mark.long
 def test_copy_waits_through_an_outage(folder, monkeypatch):
     acquire, failures = Leasing.acquire, [garbagetruck.Unavailable("no leader")]
     with temp_file() as file:

@@ -199,6 +199,7 @@ def as_app(source, mounts=""):
     return run(become + textwrap.dedent(source), mounts)[0]
 
 
+@pytest.mark.long
 def test_two_users_share_a_root(open_folder, monkeypatch):
     root = open_folder / "up/files"
     with node_of(open_folder, monkeypatch, user=NODES_USER) as truck:

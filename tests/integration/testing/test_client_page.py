@@ -3,12 +3,15 @@
 import ast
 import asyncio
 
+import pytest
+
 import garbagetruck
 from tests.integration.cleanup.manual import ROOT, blocks
 
 PAGE = ROOT / "docs/guides/client.md"
 
 
+@pytest.mark.long
 async def test_examples_clean_and_keep_as_documented(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     files = tmp_path / "garbagetruck-data/files"

@@ -99,6 +99,7 @@ def test_example_tests_pass(platform, tmp_path):
     assert "skipped" not in ran.stdout
 
 
+@pytest.mark.long
 @EACH_PLATFORM
 @pytest.mark.parametrize(
     "line",
@@ -125,6 +126,7 @@ def test_windows_runs_no_guarded_command(line, tmp_path):
     assert "needs Linux" in said
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "line",
     [

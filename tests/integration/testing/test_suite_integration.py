@@ -53,6 +53,7 @@ def test_advance_works_under_freezegun(cluster, moment):
         assert (cluster.cleaned, held.lost.is_set()) == (["a"], False)
 
 
+@pytest.mark.long
 def test_heartbeats_continue_under_freezegun(cluster):
     with freezegun.freeze_time("2012-01-14"), garbagetruck.connect_sync() as truck, truck.session(ttl="3s") as session:
         deadline = session.wrapped._state.deadline

@@ -45,6 +45,7 @@ def test_cleaned_is_in_order_of_time(cluster, truck):
     assert cluster.cleaned == ["c", "a", "b", "second", "last"]
 
 
+@pytest.mark.long
 def test_mass_expiry_is_done_on_return(cluster, truck):
     names = [f"r{number}" for number in range(1_000)]
     truck.acquire_many(
@@ -194,6 +195,7 @@ async def test_worker_is_awaited_after_an_outage(cluster):
     await worker
 
 
+@pytest.mark.long
 def test_clients_come_and_go_during_advance(cluster):
     def job(name):
         with garbagetruck.connect_sync() as truck, truck.session() as session:

@@ -58,6 +58,7 @@ def _target_in_use(truck):
     truck.acquire("a", ttl="1h", cleanup=CLEANUP)
 
 
+@pytest.mark.long
 def test_sync_refusals_are_short(truck, subtests):
     with truck.session() as session:
         for name, call in CALLS.items():

@@ -161,6 +161,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("log_format", ["json", "console"])
 def test_line_is_written_at_any_level_and_text_stays_text(log_format):
     ran = subprocess.run([sys.executable, "-c", FORGER, log_format], capture_output=True, text=True, check=True)

@@ -180,6 +180,7 @@ async def test_a_list_goes_through_all_pages_once(api: Stand) -> None:
     assert seen == [f"r{number}" for number in range(7)]
 
 
+@pytest.mark.long
 async def test_page_fits_client_message_limit(api: Stand) -> None:
     labels = {f"k{number:02d}": "v" * 256 for number in range(32)}
     for number in range(600):

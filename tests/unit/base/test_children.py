@@ -28,6 +28,7 @@ def output_of(*command):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("strange_folder")
 def test_node_of_up_ignores_the_current_folder():
     assert "Run one node" in output_of(*serve_command(SimpleNamespace(config="node.toml")), "--help")

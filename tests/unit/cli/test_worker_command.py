@@ -240,6 +240,7 @@ async def kill_worker(script, folder, kill_after_ms, once):
         await worker.wait()
 
 
+@pytest.mark.long
 async def test_command_of_a_killed_worker_gets_its_time(tmp_path):
     await kill_worker(UNLOCKS, tmp_path, 30_000, once="lock")
     await eventually(lambda: not (tmp_path / "lock").exists())

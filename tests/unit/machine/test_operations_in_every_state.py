@@ -248,8 +248,15 @@ def refusal_in(outcome: Outcome) -> Refused | None:
     return outcome if isinstance(outcome, Refused) else None
 
 
-@pytest.mark.parametrize(("condition", "operation", "column", "cell"), CASES)
-def test_each_operation_in_each_state(condition: str, operation: str, column: str, cell: str) -> None:
+@pytest.mark.parametrize(("condition", "operation"), dict.fromkeys(each[:2] for each in CASES))
+def test_each_operation_in_each_state(condition: str, operation: str) -> None:
+    """One test for each row, because pytest's own work for a test is as much as that of a cell."""
+    for _, _, column, cell in (each for each in CASES if each[:2] == (condition, operation)):
+        print(f"{column}: {cell}")
+        check_cell(condition, operation, column, cell)
+
+
+def check_cell(condition: str, operation: str, column: str, cell: str) -> None:
     brake = BrakeSettings(holders_min=3) if condition.startswith("braked") else NO_BRAKE
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=1_000, retry_delay_ms_min=10_000), brake=brake)
     lease_id, token = bring_about(log, column, lost_a_lease=condition == "braked")

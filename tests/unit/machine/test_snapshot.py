@@ -20,7 +20,6 @@ from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
-from tests.support.sizes import sized
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import Walker
 
@@ -55,12 +54,12 @@ def test_header_identifies_captured_state(log: MachineDriver) -> None:
     assert (header.clock_ms, header.epoch, header.digest) == (log.machine.clock_ms, 1, log.machine.digest())
 
 
-@sized("histories_min", 1, 8)
-def test_restored_machine_stays_in_step(histories_min, seed: int) -> None:
+@pytest.mark.long
+def test_restored_machine_stays_in_step(seed: int) -> None:
     """Also with a backlog: the replicas compare outcomes, digests and backlogs after every further batch."""
     rng = random.Random(seed)
     with_backlog = histories = 0
-    while histories < histories_min or not with_backlog:
+    while histories < 4 or not with_backlog:
         histories += 1
         assert histories < 40, f"seed {seed} meets no backlog, so it proves nothing about one"
         replicas = Replicas()

@@ -82,6 +82,7 @@ lifecycle.die(AssertionError("a bug"))
 """
 
 
+@pytest.mark.long
 def test_fatal_exit_works_with_full_log_pipe() -> None:
     """The pipe is full and its reader stopped. A node that waited would keep serving with a broken part."""
     reading, writing = os.pipe()
@@ -98,6 +99,7 @@ def test_fatal_exit_works_with_full_log_pipe() -> None:
     assert ended.returncode == lifecycle.EXIT_BUG
 
 
+@pytest.mark.long
 def test_fatal_exit_works_with_closed_output() -> None:
     command = ["sh", "-c", 'exec "$0" -c "$1" 1>&- 2>&-', sys.executable, DIES]
     ended = subprocess.run(command, capture_output=True, timeout=30, check=False)

@@ -219,6 +219,7 @@ def histories(chance: random.Random, folder: Folder) -> Iterator[None]:
         yield
 
 
+@pytest.mark.long
 def test_salvage_matches_normal_startup(seed: int, tmp_path: Path) -> None:
     chance = random.Random(seed)
     for number in range(8):

@@ -3,7 +3,10 @@
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.long
 def test_node_and_cli_import_without_extras() -> None:
     script = (
         "import sys; sys.modules.update(dict.fromkeys(['asyncpg', 'botocore', 'cryptography']))\n"
