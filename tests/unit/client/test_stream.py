@@ -53,8 +53,8 @@ async def test_no_stream_without_resume_or_on_an_older_cluster(clock, level, res
 
 
 async def test_stream_follows_a_replaced_session(scene, monkeypatch):
-    # A stream that ends at once has failed. The next would wait for a heartbeat, and this clock stands still.
-    monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
+    # During the pause after a failed stream, the next would wait for a heartbeat, and this clock stands still.
+    monkeypatch.setattr("garbagetruck.client.session.stream.RETRY_S_MIN", 0.0)
     async with scene.session(resume=True) as session:
         [first] = await eventually(lambda: set(streams(scene.api)))
         scene.pass_in_cluster(TTL_S + 1)
@@ -66,10 +66,13 @@ async def test_broken_stream_is_opened_again_at_once(scene, monkeypatch):
     monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
     async with scene.session(resume=True) as session:
         await session.acquire(**thing("a"))
-        with monkeypatch.context() as patch:
-            patch.setattr(scene.machine, "stream_due_in_ms", lambda *_: None)
-            await eventually(lambda: scene.calls("AttachSession"))
-        await eventually(lambda: attempts(scene.api) > 1 and streams(scene.api))
+        [first], due_in_ms = streams(scene.api), session_stream._due_in_ms
+
+        async def ending_the_first(call, stream):
+            return None if call is first else await due_in_ms(call, stream)
+
+        monkeypatch.setattr(session_stream, "_due_in_ms", ending_the_first)
+        await eventually(lambda: streams(scene.api) and first not in streams(scene.api))
 
 
 @pytest.mark.parametrize("fault", ["cut off", "frozen"])
