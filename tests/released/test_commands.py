@@ -40,11 +40,20 @@ def only(known, value, path=()):
     return [only(known, each, path) for each in value] if isinstance(value, list) else value
 
 
+def ordered(value, key=""):
+    """The samples of a scan come in the order of the file system, which differs between disks."""
+    if isinstance(value, dict):
+        return {name: ordered(each, name) for name, each in value.items()}
+    if isinstance(value, list):
+        return sorted(value, key=json.dumps) if key == "samples" else [ordered(each) for each in value]
+    return value
+
+
 @pytest.mark.parametrize(("release", "case"), CASES)
 def test_json_matches_release(release, case):
     _, recorded = read(release)
     known = paths_in([recorded[each.name] for each in RELEASES[release] if each.line == case.line])
-    now, then = only(known, run(release, case)), recorded[case.name]
+    now, then = ordered(only(known, run(release, case))), ordered(recorded[case.name])
     # As text, because 1 equals both 1.0 and True.
     assert json.dumps(now, indent=1, sort_keys=True) == json.dumps(then, indent=1, sort_keys=True)
 
