@@ -22,7 +22,7 @@ STREAMS_MAX = 5_000
 SESSIONS_PER_CONNECTION = 50
 TTL_MS = 10_000
 MEASURED_S = 40
-COST_FACTOR_MAX = 3
+COST_FACTOR_MAX = 4
 
 
 async def open_sessions(channel, ids):
