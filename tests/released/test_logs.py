@@ -7,7 +7,7 @@ from functools import cache
 import msgspec
 import pytest
 
-from garbagetruck.cluster.machine import codec, forms, sentences, snapshot, sweep, tables
+from garbagetruck.cluster.machine import codec, forms, migrations, sentences, snapshot, sweep, tables
 from garbagetruck.cluster.machine.model import EventType, KeepBlock, Reading
 from garbagetruck.cluster.machine.state import digest_of
 from tests.released.logs import LOGS, Replay, histories, write
@@ -165,6 +165,7 @@ WRITERS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("writer", WRITERS, ids=lambda each: each.name)
 def test_reworded_stored_sentence_fails_pinned_log(writer, monkeypatch):
     texts = [each.value for each in texts_in(writer)]
@@ -182,6 +183,14 @@ def test_reworded_stored_sentence_fails_pinned_log(writer, monkeypatch):
 def test_changing_a_weight_fails_a_pinned_log(name, monkeypatch):
     monkeypatch.setattr(tables, name, getattr(tables, name) + 1)
     assert WHY["weight"] in first_failure(short_histories())
+
+
+@pytest.mark.parametrize("step", [step for _, step in migrations._STEPS], ids=lambda each: each.__name__)
+def test_skipping_a_migration_fails_a_pinned_log(step, monkeypatch):
+    """Random upgrades cannot tell: after the upgrade they compare today's code with itself."""
+    monkeypatch.setattr(migrations, "_STEPS", [each for each in migrations._STEPS if each[1] is not step])
+    failure = first_failure(short_histories()[::-1])
+    assert failure, f"No log upgrades a state that this step changes. {PIN_IT}"
 
 
 def test_pinned_logs_evict_from_every_weighted_table():
