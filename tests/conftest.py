@@ -8,7 +8,6 @@ import importlib.metadata
 import logging
 import os
 import secrets
-import shutil
 import signal
 import socket
 import sys
@@ -27,7 +26,7 @@ import xdist
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
 from garbagetruck.base.forking import turn_fork_handlers_off
-from tests import durations, fixed_disk
+from tests import durations, fixed_disk, folders
 from tests.programs import LEFT_OUT
 
 turn_fork_handlers_off()  # as in a node; the tests import gRPC before a client connects
@@ -129,8 +128,8 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     if fixed_disk.VARIABLE not in os.environ:  # a worker has the fixed disk from its start
-        folders = Path(tempfile.gettempdir()), Path(config.getoption("basetemp") or _TESTS).absolute().parent
-        os.environ[fixed_disk.VARIABLE] = " ".join(str(each.stat().st_dev) for each in folders)
+        places = tempfile.gettempdir(), "/tmp", Path(config.getoption("basetemp") or _TESTS).absolute().parent
+        os.environ[fixed_disk.VARIABLE] = " ".join(str(Path(each).stat().st_dev) for each in places)
         fixed_disk.install()
 
 
@@ -171,15 +170,9 @@ def pytest_runtest_makereport(item, call):
     report = yield
     item.stash[_FAILED] = item.stash.get(_FAILED, False) or report.failed
     folder = item.funcargs.get("tmp_path") if call.when == "teardown" and not item.stash[_FAILED] else None
-    if folder and not _has_mount(folder):
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(mode=0o700, exist_ok=True)  # so that no later test gets the same path
+    if folder:
+        folders.empty(folder)
     return report
-
-
-def _has_mount(folder: Path) -> bool:
-    """What is mounted there may be the checkout."""
-    return sys.platform == "linux" and str(folder.resolve()) in Path("/proc/self/mountinfo").read_text()
 
 
 def pytest_sessionfinish(session):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import durations, fixed_disk
+from tests import durations, fixed_disk, folders
 from tests.architecture.checkout import ROOT
 
 
@@ -57,6 +57,16 @@ def test_record_of_durations_has_every_test_but_the_long_ones(tmp_path):
         "a.py::test_slow": (4.0, 2, True),
         "tests/end_to_end/b.py::test_quick": (0.01, 1, True),
     }
+
+
+@pytest.mark.parametrize(("mounted", "stays"), [(r"a\040b/disk", True), (r"a\040b", True), (r"a\040bc", False)])
+def test_folder_with_a_mount_is_not_emptied(mounted, stays, tmp_path, monkeypatch):
+    (disk := tmp_path / "a b/disk").mkdir(parents=True)
+    parent = str(tmp_path.resolve()).replace(" ", r"\040")
+    (tmp_path / "mounts").write_text(f"36 35 98:0 / {parent}/{mounted} rw - ext4 /dev/loop0 rw\n")
+    monkeypatch.setattr(folders, "MOUNTS", tmp_path / "mounts")
+    folders.empty(disk.parent)
+    assert (disk.parent.exists(), disk.exists()) == (True, stays)
 
 
 def test_every_process_sees_the_fixed_disk(tmp_path):
