@@ -420,6 +420,7 @@ async def test_an_older_node_is_named(run):
     assert said[0].startswith("FEATURE_NOT_BUILT tempDir, tempFile, use and takeOver need version 0.4")
 
 
+@pytest.mark.long
 async def test_small_slips_are_read_or_named(run, cluster):
     body = """
         say(await tempFile({ prefix: null, suffix: undefined }, (file) => file.path));
@@ -762,7 +763,7 @@ async def test_keep_as_refuses_and_changes_nothing(run, folder):
         for (const call of [tempDir, tempFile]) await tried(call, at("taken"));
         await tried(tempFile, at("link"));
         await tried((body) => use(at("pipe"), body), at("new"));
-        for (const path of ["s3://media/tmp/a", "/dev/shm/a", at("new/"), undefined]) await tried(tempFile, path);
+        for (const path of ["s3://media/tmp/a", "/proc/a", at("new/"), undefined]) await tried(tempFile, path);
         for (const options of [{ mode: 644 }, () => {}]) await tried(tempFile, at("new"), options);
         await tried((body) => tempFile("s3://media/tmp/", body), at("new"));
         await tried((body) => tempDir((work) => (work.handOver("1h"), body(work))), at("new"));
@@ -780,7 +781,7 @@ async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
         const stop = new AbortController();
         say(await failure(tempFile((file) => file.endTicket())));
         await use(ticket, () => "retry later");
-        say(await failure(use(ticket, (file) => { file.keepAs("/dev/shm/a"); file.endTicket(); })));
+        say(await failure(use(ticket, (file) => { file.keepAs("/proc/a"); file.endTicket(); })));
         say(await failure(use(ticket, (file) => Promise.all([file.handOver("31d"), file.endTicket()]))));
         await new Promise((resolve) => use(ticket, { signal: stop.signal }, (file) => {
             stop.abort();
@@ -788,7 +789,7 @@ async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
         }).catch(() => {}));
         const truck = await connect();
         await truck.use(ticket, async (file) => {
-            await file.keepAs("/dev/shm/a").catch(() => { file.keepAs(`${folder}/result`); file.endTicket(); });
+            await file.keepAs("/proc/a").catch(() => { file.keepAs(`${folder}/result`); file.endTicket(); });
         });
         await truck[Symbol.asyncDispose]();
         say(warnings.filter((each) => each.includes("was used before")));
@@ -802,8 +803,8 @@ async def test_ticket_ends_only_at_the_programs_word(run, cluster, folder):
 async def test_i1_take_over_spares_the_ticket_of_unfinished_work(run, cluster):
     ticket, path = ticket_of_python(cluster, grace=0)
     body = """
-        await takeOver(given.ticket, (file) => void file.keepAs("/dev/shm/a").catch(() => {}));
-        await takeOver(given.ticket, (file) => Promise.allSettled([file.keepAs("/dev/shm/a")]));
+        await takeOver(given.ticket, (file) => void file.keepAs("/proc/a").catch(() => {}));
+        await takeOver(given.ticket, (file) => Promise.allSettled([file.keepAs("/proc/a")]));
         say(await failure(takeOver(given.ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
         await takeOver(given.ticket, () => [new Promise(() => {})]);
         await use(given.ticket, () => {});

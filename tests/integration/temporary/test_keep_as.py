@@ -295,7 +295,7 @@ def test_i1_destination_that_a_lease_would_clean_is_refused(admin, folder):
 
 def test_other_refusals_change_nothing(node, admin, folder):
     with temp_file() as file:
-        for path, cause in {"s3://b/k": "bucket", "/dev/shm/x": "another mount", f"{folder}/x/": "a folder"}.items():
+        for path, cause in {"s3://b/k": "bucket", "/proc/x": "another mount", f"{folder}/x/": "a folder"}.items():
             with pytest.raises(InvalidArgument, match=cause):
                 file.keep_as(path)
         (link := folder.with_suffix(".link")).symlink_to(folder)
