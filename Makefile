@@ -17,7 +17,7 @@ DEVELOPMENT := $(VENV)/.dev-installed
 FIXED_DISK := $(VENV)/.fixed-disk
 PROGRAMS := $(VENV)/programs/.installed
 NODE_PACKAGES := $(VENV)/node/.installed
-COMPILED := $(VENV)/.compiled
+COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 
 # Tests start hundreds of processes. Many containers set this variable, and each process would compile everything again.
@@ -47,7 +47,7 @@ bench: $(VENV)/.bench-installed ## the benchmark suite
 # Its clusters see the disk of a fixed size, as those of the tests do.
 # CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see chaos/README.md.
 chaos: $(DEVELOPMENT) $(PROGRAMS) ## the long chaos and simulation run
-	FIXED_DISK_DEVICES=$$(stat -L -c %d "$${TMPDIR:-/tmp}") $(BIN)/python tools/run_chaos.py $(CHAOS)
+	FIXED_DISK_DEVICES=$$(stat -L -c %d "$${TMPDIR:-/tmp}" /tmp .) $(BIN)/python tools/run_chaos.py $(CHAOS)
 
 # The machine's own PostgreSQL is enough; tests/programs.yml has one where there is none.
 disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored from PostgreSQL
@@ -57,19 +57,19 @@ disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored
 
 # ---- Checks ----------------------------------------------------------------------------------------------------------
 
-# Installation and static checks run side by side. The tests then have the machine to themselves. Their seed is fixed,
-# so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
-STATIC_CHECKS = $(MAKE) --no-print-directory --jobs 2 $(PROGRAMS) $(NODE_PACKAGES) types format-check lint imports \
-	generated $(COMPILED)
+# Installation and the short checks run side by side. Then mypy gets the processor time that the tests leave. Their seed
+# is fixed, so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
+SIDE_BY_SIDE = $(MAKE) --no-print-directory --jobs 2
+SHORT_CHECKS = $(PROGRAMS) $(NODE_PACKAGES) format-check lint imports generated $(COMPILED)
 test: export GARBAGETRUCK_TEST_SEED ?= 1
 test: export PYTHONHASHSEED ?= 1
 test: ## every check, and every test but the long ones; what CI calls
-	+@$(STATIC_CHECKS)
-	$(PYTEST_ALL)
+	+@$(SIDE_BY_SIDE) $(SHORT_CHECKS)
+	+@$(SIDE_BY_SIDE) pytest types
 
 # The slowest tests that it ran are listed at the end. `make pytest PYTEST=--record-durations` renews the record.
 quick: ## the static checks, and the tests that are quick by their recorded durations
-	+@$(STATIC_CHECKS)
+	+@$(SIDE_BY_SIDE) types $(SHORT_CHECKS)
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 
 # One at a time, because many of them start clusters. `make chaos` runs the same.
@@ -88,7 +88,7 @@ lint: $(DEVELOPMENT) ## ruff
 	$(BIN)/ruff check .
 
 types: $(DEVELOPMENT) ## mypy --strict
-	$(BIN)/mypy
+	nice -n 19 $(BIN)/mypy
 
 imports: $(DEVELOPMENT) ## import-linter: the machine is pure, imports point down
 	$(BIN)/lint-imports --no-logo --config importlinter.toml
@@ -160,9 +160,11 @@ $(VENV)/.%-installed: $(RUNTIME)
 	$(PIP_INSTALL) --requirement $(filter %.txt,$^)
 	@touch $@
 
-# In a new checkout, each worker would compile all tests and libraries at once. This does it once, beside mypy.
+# In a new checkout, each worker would compile all tests and libraries at once. This does it once, in two halves.
+$(VENV)/.compiled-unit: HALF := tests/unit
+$(VENV)/.compiled-others: HALF := --ignore tests/unit
 $(COMPILED): $(DEVELOPMENT)
-	@$(BIN)/python -m pytest --collect-only -m "not long" >/dev/null 2>&1 || true
+	@$(BIN)/python -m pytest --collect-only -qq $(HALF) >/dev/null 2>&1 || true
 	@touch $@
 
 # A failure is no error here: tests use the machine's own programs, or say what they left out (tests/programs.py).
