@@ -120,9 +120,9 @@ def test_wheel_imports_from_its_own_environment(clean_environment: Path) -> None
         assert Path(line).is_relative_to(clean_environment)
 
 
-@pytest.mark.parametrize("name", [*PRODUCT_FOLDERS, "proto"])
-def test_no_folder_is_importable_without_its_prefix(clean_environment: Path, name: str) -> None:
-    script = f"import importlib.util, sys; sys.exit(importlib.util.find_spec({name!r}) is not None)"
+def test_no_folder_is_importable_without_its_prefix(clean_environment: Path) -> None:
+    names = [*PRODUCT_FOLDERS, "proto"]
+    script = f"import importlib.util, sys; sys.exit(list(filter(importlib.util.find_spec, {names})) or 0)"
     run_clean(clean_environment, "python", "-c", script)
 
 

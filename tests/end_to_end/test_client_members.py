@@ -165,6 +165,7 @@ async def test_address_of_another_cluster_gets_no_call(driver, three, was_ours):
     assert second.requests("Acquire") == []
 
 
+@pytest.mark.long
 async def test_silent_members_take_no_time_from_a_call(driver, three):
     first, *silent = three
     serve(first, three)

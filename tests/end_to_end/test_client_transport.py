@@ -142,6 +142,7 @@ def authority(name, issuer=None):
     return Signed(builder.sign(signer_key, hashes.SHA256()), key)
 
 
+@pytest.mark.long
 async def test_intermediate_ca_is_trusted_not_its_sibling(driver, tmp_path):
     root = authority("root")
     issuer = authority("issuer", root)

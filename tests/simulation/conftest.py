@@ -30,8 +30,9 @@ def quiet() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    simulated = set(Path(__file__).parent.rglob("test_*.py"))
     for item in items:
-        if item.path.is_relative_to(Path(__file__).parent):
+        if item.path in simulated:
             item.add_marker(pytest.mark.timeout(TIMEOUT_S))
 
 

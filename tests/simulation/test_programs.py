@@ -156,6 +156,7 @@ def test_leftovers_named_by_status_are_allowed(oracle):
     assert oracle.left_over(named=["alb"]) == [PHOTO]
 
 
+@pytest.mark.long
 def test_run_without_effective_fault_is_undecided(monkeypatch):
     monkeypatch.setattr(simulation, "QUIT_S", 3)
     monkeypatch.setattr(plan, "SIZES", [plan.ONE])

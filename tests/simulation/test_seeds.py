@@ -55,6 +55,7 @@ def test_seed_repeats_under_other_hash_seed(world, tmp_path):
     assert (tmp_path / "history").read_text().splitlines() == list(result_of(world, 4).history)
 
 
+@pytest.mark.long
 def test_jumps_of_the_real_clocks_do_not_matter(monkeypatch):
     expected = result_of("raft", 1).history
     before = pysyncobj.syncobj.monotonicTime, pysyncobj.syncobj.random, Node.__hash__

@@ -17,6 +17,7 @@ def test_old_path_is_same_module(old, new):
     assert module.__name__ == module.__spec__.name == PACKAGE + new
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "statement",
     [

@@ -109,6 +109,7 @@ both = pytest.mark.parametrize("works", [stores, deletes])
 # --- poolers ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @both
 @pytest.mark.parametrize(
     ("mode", "dropped"),

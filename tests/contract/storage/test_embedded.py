@@ -59,6 +59,7 @@ async def test_restart_keeps_port_and_data(made: EmbeddedPostgres, installed: Bi
             assert [each.incarnation for each in await storage.incarnations.reserved()] == [FIRST]
 
 
+@pytest.mark.long
 def test_the_server_restarts_after_it_was_killed(made: EmbeddedPostgres) -> None:
     made.start()
     kill(made)

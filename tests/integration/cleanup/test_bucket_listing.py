@@ -103,6 +103,7 @@ async def test_warns_where_the_store_ends_listings_early(versioned, monkeypatch,
     assert capsys.readouterr().err.count("counts may be too low") == 1
 
 
+@pytest.mark.long
 async def test_follows_the_aws_profile(plain, monkeypatch, tmp_path):
     await plain.write("a")
     profile = f"aws_access_key_id={ACCESS_KEY_ID}\naws_secret_access_key={SECRET_ACCESS_KEY}\n"

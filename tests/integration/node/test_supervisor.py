@@ -135,6 +135,7 @@ async def test_with_restart_a_killed_node_is_started_again(tmp_path: Path) -> No
         assert is_alive(run.pids()["n1"])
 
 
+@pytest.mark.long
 async def test_removed_node_is_not_restarted(tmp_path: Path) -> None:
     """Neither when it ends, nor at the next start."""
     async with running(tmp_path, restart=True) as run:

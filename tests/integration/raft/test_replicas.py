@@ -100,6 +100,7 @@ async def test_idle_followers_stay_connected(tmp_path: Path) -> None:
         assert await nodes.leader() != leader
 
 
+@pytest.mark.long
 async def test_lone_node_reports_no_leader(tmp_path: Path) -> None:
     async with trio(tmp_path) as nodes:
         leader = await nodes.leader()

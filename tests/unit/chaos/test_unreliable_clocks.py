@@ -158,6 +158,7 @@ def jumped(tmp_path: Path) -> "subprocess.Popen[str]":
     )
 
 
+@pytest.mark.long
 async def test_process_wide_jump_spares_grpc_deadlines(
     jumped: "subprocess.Popen[str]",
 ) -> None:

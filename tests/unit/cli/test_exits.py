@@ -118,6 +118,7 @@ def test_unanswered_write_or_read_exits_unknown() -> None:
         assert "--timeout" in reported
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "listens"), [("status", False), ("watch", True), ("lease exec a --ttl=5s true", True)]
 )

@@ -27,6 +27,7 @@ from garbagetruck.storage.records import Incarnation
 from garbagetruck.storage.records import SnapshotHeader as StoredHeader
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
+from tests.support.sizes import long_except
 
 
 def run(*arguments: object, exits: int = 0) -> Result:
@@ -90,7 +91,7 @@ def test_damaged_snapshot_exits_1_with_offset(folder: Path) -> None:
     assert (listed["index"], listed["damage"]) == (None, "it ends after 7 bytes")
 
 
-@pytest.mark.parametrize("name", ["production.snapshot", "backup", "./" + "5f" * 16])
+@pytest.mark.parametrize("name", long_except(["production.snapshot", "backup", "./" + "5f" * 16], "backup"))
 def test_verify_reads_the_file_that_it_is_given(folder: Path, name: str, monkeypatch, closed_port) -> None:
     monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", f"127.0.0.1:{closed_port}")
     monkeypatch.chdir(folder.parent)

@@ -188,6 +188,7 @@ def test_rejoining_node_causes_no_election(tmp_path: Path, monkeypatch: pytest.M
     assert (deposed == 0) is guarded
 
 
+@pytest.mark.long
 def test_the_same_schedules_break_pysyncobj_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Most do, but a few in a row may not."""
     broken = None
