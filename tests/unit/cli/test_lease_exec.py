@@ -195,8 +195,8 @@ def _is_running(pid: int) -> bool:
 
 
 def lingering(folder):
-    """A shell command that notes SIGTERM in `term`, and ends only when `end` exists."""
-    wait = f"until [ -e {folder}/end ]; do sleep 0.02; done"
+    """A shell command that notes SIGTERM in `term`, and ends only when `end` exists, or the folder was emptied."""
+    wait = f"until [ -e {folder}/end ] || [ ! -e {folder}/linger ]; do sleep 0.02; done"
     (folder / "linger").write_text(f"trap ': > {folder}/term' TERM; echo $$ > {folder}/pid; {wait}")
     return f"sh {folder}/linger"
 
