@@ -57,8 +57,8 @@ disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored
 
 # ---- Checks ----------------------------------------------------------------------------------------------------------
 
-# Installation and the short checks run side by side. Then mypy gets the processor time that the tests leave. Their seed
-# is fixed, so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
+# Installation and the short checks run side by side. Then mypy gets the processor time that the tests leave.
+# The seed is fixed, so that a commit passes or fails for good; `make pytest` and `make chaos` draw new ones.
 SIDE_BY_SIDE = $(MAKE) --no-print-directory --jobs 2
 SHORT_CHECKS = $(PROGRAMS) $(NODE_PACKAGES) format-check lint imports generated $(COMPILED)
 test: export GARBAGETRUCK_TEST_SEED ?= 1

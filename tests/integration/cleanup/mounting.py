@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.folders import mounts_in
+
 
 class Mounts:
     """What a test mounts below its folder; `take_down` leaves nothing of it."""
@@ -30,10 +32,8 @@ class Mounts:
 
     def take_down(self) -> None:
         """The last first, wherever they are by now: a folder that was renamed took its mount along."""
-        points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-        for point in reversed(points):
-            if Path(point).is_relative_to(self._folder):
-                self.unmount(Path(point))
+        for point in reversed(mounts_in(self._folder)):
+            self.unmount(point)
 
     def _mount(self, *arguments: str) -> None:
         done = subprocess.run(["mount", *arguments], check=False, capture_output=True, text=True)
