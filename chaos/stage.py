@@ -13,10 +13,10 @@ from typing import Never
 
 import grpc.aio
 
-from garbagetruck.base.units import NS_PER_S
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.checkers.latency import Latency, latency_of
 from garbagetruck.chaos.faults.fault import Fault
-from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
+from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome, Standstill
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
@@ -182,6 +182,14 @@ class Stage:
         """Record a check and its result."""
         self._history.add(Finding(what=what, holds=holds, at_ns=self._now_ns()))
         self._say(f"  {'holds' if holds else 'DOES NOT HOLD'}: {what}")
+
+    def check_timing(self, what: str, *, holds: bool) -> None:
+        """Like `check`, for what a stall of the host breaks too. After such a stall, a failure is undecided."""
+        stall_ns = max((each.ended_ns - each.began_ns for each in self._history.of(Standstill)), default=0)
+        if holds or not stall_ns:
+            self.check(what, holds=holds)
+        else:
+            self.doubt(f"a check on a host that stalled for {stall_ns // NS_PER_MS} ms ({what})")
 
     def report(self, **figures: int) -> None:
         """Add measurements to the run's report."""

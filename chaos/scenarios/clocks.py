@@ -55,9 +55,11 @@ async def _leases_live_their_time(stage: Stage, fault: Fault) -> None:
         leases.append(await _lease(stage))
         answered = set[str]()
         for lived_ms in await asyncio.gather(*(_lived_ms(stage, each, answered) for each in leases)):
+            stage.check(
+                f"I7: a lease of {TTL_MS} ms lasts that long; it lasted {lived_ms} ms", holds=lived_ms >= TTL_MS
+            )
             # The slowest allowed clock, with the assumed drift subtracted as well, is a tenth late.
-            bounds = TTL_MS <= lived_ms <= TTL_MS * 1.12 + LATE_MS_MAX
-            stage.check(f"I7: a lease of {TTL_MS} ms was over {lived_ms} ms after it was asked for", holds=bounds)
+            stage.check_timing("it ends soon after its time", holds=lived_ms <= TTL_MS * 1.12 + LATE_MS_MAX)
         unheard = ", ".join(sorted({*stage.cluster.ids} - answered)) or "nobody"
         stage.check(f"every node answers meanwhile; silent: {unheard}", holds=unheard == "nobody")
 

@@ -115,9 +115,9 @@ async def _in_nobodys_way(
     await keeps_the_password(stage)
     if not after.calm:
         stage.cannot_tell(f"a fault on a machine that was too busy after it: {after.told}")
-    stage.check(
+    stage.check_timing(
         f"I10: acquires took {before.told}; under it {during.told}; after it {after.told}",
         holds=during.within_noise_of(before, after),
     )
     term_now = await stage.term()
-    stage.check(f"I10: the term was {term}, and is {term_now}", holds=term_now == term)
+    stage.check_timing(f"I10: the term was {term}, and is {term_now}", holds=term_now == term)

@@ -49,7 +49,7 @@ async def stalled_disks(stage: Stage) -> None:
                 await disks.enter_async_context(stage.under(DiskSlow(node_id, STALLED_SYNC_S), recovers=False))
             await asyncio.sleep(stage.plan.outage_s)  # a call takes up to two syncs, longer than its caller waits
         leader_now, term_now = await stage.leader(), await stage.term()
-        stage.check(
+        stage.check_timing(
             f"{leader} led in term {term}, and {leader_now} does in {term_now}",
             holds=(leader, term) == (leader_now, term_now),
         )

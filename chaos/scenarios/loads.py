@@ -132,11 +132,11 @@ class LoadTest:
         stage.report(**asdict(seen), leader_changes=changes)
         if self.timed:
             bound = f"{RENEWAL_BATCHES_P99_MAX} lone batches of {batch_ms:.0f} ms"
-            stage.check(
+            stage.check_timing(
                 f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
                 holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * batch_ms,
             )
-            stage.check(f"the leader stays; new terms: {changes}", holds=not changes)
+            stage.check_timing(f"the leader stays; new terms: {changes}", holds=not changes)
 
     async def watch(self, count: int, *, leases: int) -> None:
         """Take leases as fast as one caller can, while all watch."""

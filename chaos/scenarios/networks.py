@@ -60,7 +60,7 @@ async def slow_network(stage: Stage) -> None:
     async with stage.under(Slow(SLOW_S)):
         await stage.load(stage.plan.outage_s)
     term_now = await stage.term()
-    stage.check(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
+    stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
 
 
 @scenario("cut-connections", duration_s=20.0)

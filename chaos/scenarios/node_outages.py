@@ -58,8 +58,10 @@ async def _away_and_back(stage: Stage, fault: Fault) -> None:
         leader_then = await stage.leader()
     await stage.load(2 * LOAD_S)
     leader_now, term_now = await stage.leader(), await stage.term()
-    stage.check(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
-    stage.check(f"{leader_then} led before its return, and {leader_now} does after it", holds=leader_now == leader_then)
+    stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
+    stage.check_timing(
+        f"{leader_then} led before its return, and {leader_now} does after it", holds=leader_now == leader_then
+    )
     stage.check(
         f"{leader} led from the beginning, and {leader_now} does", holds=leader_now == leader or term_now > term
     )

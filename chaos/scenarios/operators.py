@@ -50,8 +50,8 @@ async def leader_transfer(stage: Stage) -> None:
         async with stage.under(Transfer(target)):
             await stage.progress()
         leader_now, term_now = await stage.leader(), await stage.term()
-        stage.check(f"{leader_now} leads, and {target} should", holds=leader_now == target)
-        stage.check(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
+        stage.check_timing(f"{leader_now} leads, and {target} should", holds=leader_now == target)
+        stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
 
 
 async def _level(stage: Stage) -> int:

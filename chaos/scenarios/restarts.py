@@ -30,7 +30,7 @@ async def drain_leader(stage: Stage) -> None:
         async with stage.under(Drain(leader)):
             await stage.progress()
         term_now = await stage.term()
-        stage.check(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
+        stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
 
 
 @scenario("wiped-follower", covers=(10, 17))

@@ -33,4 +33,6 @@ async def stalled_follower(stage: Stage) -> None:
                 await stage.load(stage.plan.outage_s)
             await stage.load(LOAD_S)
             now = await stage.leader(), await stage.term()
-            stage.check(f"{leader} leads in term {term}; now it is {now[0]} in {now[1]}", holds=now == (leader, term))
+            stage.check_timing(
+                f"{leader} leads in term {term}; now it is {now[0]} in {now[1]}", holds=now == (leader, term)
+            )
