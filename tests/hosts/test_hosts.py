@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -17,7 +18,6 @@ pytestmark = pytest.mark.timeout(300)
 
 HOSTS_AT_ONCE_MAX = 3
 ROUNDS_MAX = 8
-REFUSAL_S_MAX = 1.0
 ENDINGS = {
     "complete": ["completed"],
     "complete_async": ["completed"],
@@ -129,10 +129,13 @@ def test_unfit_host_is_refused_at_once(new_site, name):
     advice = "lazy-apps" if cause == "uWSGI" else "threads"
     assert advice in WORKING[instead].command
     with new_site() as site:
+        began_s = time.monotonic()
         driver = host.started_at(site)
         for kind in ("temp_dir", "temp_file", "own_client"):
             facts = driver.until_ended(driver.submit(f"complete-{kind}"), "RuntimeError")
-            assert facts["ended_s"] - facts["began_s"] < REFUSAL_S_MAX
+            assert facts["ended_s"] - facts["began_s"] < facts["began_s"] - began_s, (
+                "it took longer than the host's start"
+            )
             assert cause in facts["message"]
             assert advice in facts["message"]
         site.until_nothing_is_left()

@@ -1,21 +1,19 @@
 """I15 with the default TTL and grace, while a native call holds the GIL. The cases run side by side."""
 
 import signal
-import time
 
 import pytest
 
 from tests.hosts.holders import DELETED, GRACE_S, TTL_S, Holder, finish, haproxy
 from tests.hosts.side_by_side import side_by_side
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
 
 CALL_S = 120
 ROUTES = ("direct", "tcp", "http")
 PING_S = 30
-GONE_S_MAX = {"SIGKILL": TTL_S + GRACE_S + PING_S / 2, "SIGSTOP": TTL_S + GRACE_S + 1.5 * PING_S}
-"""Only a frozen program is waited for until a ping has timed out. The other half of that time is for a busy machine."""
+CONTROL_TTL_S = {"SIGKILL": TTL_S + PING_S / 2, "SIGSTOP": TTL_S + 1.5 * PING_S}
+"""The folder goes before a file with this TTL. Only a frozen program is waited for until a ping has timed out."""
 
 
 def in_native_call(site, route, how):
@@ -37,9 +35,8 @@ def end_during_call(site, route, signal_name):
     assert holder.folder.exists(), DELETED
     assert site.is_waited_at("gate")
     holder.process.send_signal(signal.Signals[signal_name])
-    signalled_s = time.monotonic()
-    until(lambda: not holder.folder.exists(), CALL_S)
-    return time.monotonic() - signalled_s
+    site.outlast(CONTROL_TTL_S[signal_name])
+    assert not holder.folder.exists()
 
 
 @pytest.fixture(scope="module")
@@ -63,4 +60,4 @@ def test_i15_folder_outlasts_call_of_two_minutes(request, outcome, route, how):
     ("route", "signal_name"), [*((each, "SIGKILL") for each in ROUTES), ("direct", "SIGSTOP"), ("tcp", "SIGSTOP")]
 )
 def test_folder_goes_after_signal_during_call(request, outcome, route, signal_name):
-    assert outcome(request) <= GONE_S_MAX[signal_name]
+    outcome(request)
