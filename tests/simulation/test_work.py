@@ -14,6 +14,8 @@ from tests.simulation import work
 ROOT = Path(__file__).parents[2]
 SLACK = 0.02
 """A figure may fall by this share before the record has to follow. On another Python, it may also rise by it."""
+INSTRUCTIONS_SLACK = 0.001
+"""Patch releases of Python compile a few statements differently."""
 REASON = re.compile(r"^Costs more: \S", re.MULTILINE)
 RECORD_IT = "run `.venv/bin/python -m tests.simulation.work --record`"
 
@@ -23,12 +25,15 @@ def changes(before, after, is_change):
         f"{row}.{name}: {before[row][name]} -> {figure}"
         for row, figures in after.items()
         for name, figure in figures.items()
-        if name in before.get(row, ()) and is_change(before[row][name], figure)
+        if name in before.get(row, ()) and is_change(name, before[row][name], figure)
     ]
 
 
 def rises(before, after, slack=0.0):
-    return changes(before, after, lambda old, new: new > old * (1 + slack))
+    def is_rise(name, old, new):
+        return new > old * (1 + (INSTRUCTIONS_SLACK if name.endswith("_instructions") else slack))
+
+    return changes(before, after, is_rise)
 
 
 def git(*arguments):
@@ -52,7 +57,7 @@ def test_work_is_as_recorded(names):
     assert not rises(recorded, counted, 0.0 if work.COUNTS_INSTRUCTIONS else SLACK), (
         f"remove the work; or {RECORD_IT}, and commit with a line `Costs more: WHY`"
     )
-    assert not changes(recorded, counted, lambda old, new: new < old * (1 - SLACK)), f"keep the gain: {RECORD_IT}"
+    assert not changes(recorded, counted, lambda _, old, new: new < old * (1 - SLACK)), f"keep the gain: {RECORD_IT}"
 
 
 def test_raised_record_has_a_reason():
