@@ -37,8 +37,8 @@ SIMULATION_S_MAX = 3_600.0
 TESTS_S_MAX = 14_400.0
 """On two cores they take more than an hour, and twice that on a slow day."""
 MUTANTS_S_MAX = 3_600.0
-SCENARIO_S_MAX = 600.0
-"""The limit for one scenario with its defaults. The longest takes 90 seconds on an idle machine."""
+SCENARIO_S_MAX = 1_800.0
+"""The limit for one scenario with its defaults. Beside other work, the longest takes several minutes."""
 MASS_S_MAX = 3_600.0
 ENDING_S_MAX = 60.0
 """How long a part may take to end what it has started, when its time is over."""

@@ -107,9 +107,13 @@ class LoadTest:
         await self.until_effect(batches)
         return statistics.median(batches.calls_ms or [math.inf])
 
-    async def until_effect(self, load: Fault) -> None:
+    async def until_effect(self, load: Batches) -> None:
+        """Wait until the batches have their leases, or get none for `EFFECT_S_MAX`."""
         async with self.stage.under(load, recovers=False):
-            await self.stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
+            granted = -1
+            while not load.proof and load.granted > granted:
+                granted = load.granted
+                await self.stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
 
     async def run(self, load: Fault) -> None:
         async with self.measured(load):
