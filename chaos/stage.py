@@ -189,7 +189,7 @@ class Stage:
         if holds or not stall_ns:
             self.check(what, holds=holds)
         else:
-            self.doubt(f"a check on a host that stalled for {stall_ns // NS_PER_MS} ms ({what})")
+            self.doubt(f"a check after this process had stood still for {stall_ns // NS_PER_MS} ms ({what})")
 
     def report(self, **figures: int) -> None:
         """Add measurements to the run's report."""

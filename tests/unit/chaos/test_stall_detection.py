@@ -42,4 +42,4 @@ def test_timing_that_fails_after_a_stall_is_undecided(stalled, holds, findings, 
     stage = Stage(cluster=None, context=context, object_folder=None, plan=plan, say=print)
     stage.check_timing("the leader stays", holds=holds)
     assert [each.holds for each in history.of(Finding)] == findings
-    assert any("stalled for 400 ms (the leader stays)" in each for each in doubts_of(history)) == undecided
+    assert any("stood still for 400 ms (the leader stays)" in each for each in doubts_of(history)) == undecided
