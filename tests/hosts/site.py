@@ -85,11 +85,12 @@ class Site(ExitStack):
         fcntl.flock(self._gates[name], fcntl.LOCK_EX)
 
     def is_waited_at(self, name):
+        """Only a yes is certain: a long `/proc/locks` is read in pieces, and skips rows while other locks change."""
         inode = (self.folder / name).stat().st_ino
         return re.search(rf"-> FLOCK .*:{inode} ", Path("/proc/locks").read_text()) is not None
 
     def open_gate(self, name):
-        assert self.is_waited_at(name), "the native call did not last"
+        until(lambda: self.is_waited_at(name), PATIENCE_S)  # else the native call did not last
         fcntl.flock(self._gates[name], fcntl.LOCK_UN)
 
     # -- The ledger ----------------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ import pytest
 
 from tests.hosts.holders import DELETED, GRACE_S, TTL_S, Holder, finish, haproxy
 from tests.hosts.side_by_side import side_by_side
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -33,7 +34,7 @@ def end_during_call(site, route, signal_name):
     holder = in_native_call(site, route, "at_once")
     site.outlast(TTL_S + 5)
     assert holder.folder.exists(), DELETED
-    assert site.is_waited_at("gate")
+    until(lambda: site.is_waited_at("gate"))
     holder.process.send_signal(signal.Signals[signal_name])
     site.outlast(CONTROL_TTL_S[signal_name])
     assert not holder.folder.exists()
