@@ -14,7 +14,7 @@ from garbagetruck.storage.history import Position
 from garbagetruck.storage.postgres import history as postgres_history
 from garbagetruck.storage.postgres.connections import Session
 from garbagetruck.storage.postgres.storage import check, check_history
-from tests.cluster_fixtures.releases import code_of
+from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.contract.storage.processes import kill
 from tests.contract.storage.rigs import DirectoryRig, PostgresRig
 from tests.contract.storage.samples import FIRST, NOON_MS, archive, archived, ended, found, header, record, store
@@ -189,7 +189,7 @@ except ImportError:
     from garbagetruck.storage.directory.storage import DirectoryStorage
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.postgres.storage import PostgresStorage
-from tests.contract.storage.samples import FIRST, LEADER, entries, header, store
+from samples import FIRST, LEADER, entries, header, store
 
 async def main(cluster_id, place, schema=None, password_file=None):
     if schema:
@@ -216,6 +216,8 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.mark.parametrize("kind", ["directory", "postgres"])
 async def test_earlier_release_works_with_history(request, tmp_path_factory, executor, release, kind):
     code, root = code_of(release, tmp_path_factory.mktemp(release)), tmp_path_factory.mktemp("storage")
+    show = ["git", "show", f"{release}:tests/contract/storage/samples.py"]  # today's import what it lacks
+    (code / "samples.py").write_bytes(await asyncio.to_thread(subprocess.check_output, show, cwd=ROOT))
     if kind == "postgres":
         rig = PostgresRig(request.getfixturevalue("server"), schema=f"old_{secrets.token_hex(4)}")
         place = [rig.cluster_id(), rig.server.dsn, rig.schema, rig.server.password_file]
