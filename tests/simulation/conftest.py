@@ -17,8 +17,8 @@ from garbagetruck.chaos.simulator.worlds import silence_logs
 
 MODEST = 5
 """The niceness of a simulated test: a third of the others' share while they want all of the machine."""
-TIMEOUT_S = 360
-"""Three times that of other tests."""
+TIMEOUT_S = 1_200
+"""Ten times that of other tests, because a busy host leaves little to a low priority."""
 
 
 @pytest.fixture(autouse=True)
