@@ -216,7 +216,7 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.mark.parametrize("kind", ["directory", "postgres"])
 async def test_earlier_release_works_with_history(request, tmp_path_factory, executor, release, kind):
     code, root = code_of(release, tmp_path_factory.mktemp(release)), tmp_path_factory.mktemp("storage")
-    show = ["git", "show", f"{release}:tests/contract/storage/samples.py"]  # today's import what it lacks
+    show = ["git", "show", f"{release}:tests/contract/storage/samples.py"]  # today's samples need newer modules
     (code / "samples.py").write_bytes(await asyncio.to_thread(subprocess.check_output, show, cwd=ROOT))
     if kind == "postgres":
         rig = PostgresRig(request.getfixturevalue("server"), schema=f"old_{secrets.token_hex(4)}")
