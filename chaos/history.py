@@ -173,6 +173,8 @@ class Finding:
     what: str
     holds: bool
     at_ns: int
+    stalled_ms: int = 0
+    """The longest standstill so far, if a stall breaks this check too. A failure is then undecided."""
 
 
 Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding

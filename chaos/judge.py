@@ -37,7 +37,7 @@ CHECKERS: Mapping[str, Callable[[History], Iterable[str]]] = MappingProxyType(
 
 def violations_of(history: History) -> list[str]:
     """Return the checkers' findings, at most `VIOLATIONS_MAX`."""
-    found = [f"not as it should be: {each.what}" for each in history.of(Finding) if not each.holds]
+    found = [f"not as it should be: {each.what}" for each in history.of(Finding) if not (each.holds or each.stalled_ms)]
     for check in CHECKERS.values():
         found.extend(check(history))
     return found[:VIOLATIONS_MAX]
@@ -47,6 +47,11 @@ def doubts_of(history: History) -> list[str]:
     """Return the reasons why a run without violations is undecided."""
     faults = list(history.of(Disturbance))
     doubts = [f"{each.fault} did not bite" for each in faults if not each.proof]
+    doubts.extend(
+        f"this process stood still for {each.stalled_ms} ms, which may be why it does not hold that {each.what}"
+        for each in history.of(Finding)
+        if each.stalled_ms and not each.holds
+    )
     if not faults:
         doubts.append("there was no fault")
     if not any(each.ok and each.verb is Verb.ACQUIRE for each in history.of(Attempt)):

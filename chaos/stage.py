@@ -180,16 +180,16 @@ class Stage:
 
     def check(self, what: str, *, holds: bool) -> None:
         """Record a check and its result."""
-        self._history.add(Finding(what=what, holds=holds, at_ns=self._now_ns()))
-        self._say(f"  {'holds' if holds else 'DOES NOT HOLD'}: {what}")
+        self._find(Finding(what=what, holds=holds, at_ns=self._now_ns()))
 
     def check_timing(self, what: str, *, holds: bool) -> None:
         """Like `check`, for what a stall of the host breaks too. After such a stall, a failure is undecided."""
         stall_ns = max((each.ended_ns - each.began_ns for each in self._history.of(Standstill)), default=0)
-        if holds or not stall_ns:
-            self.check(what, holds=holds)
-        else:
-            self.doubt(f"a check after this process had stood still for {stall_ns // NS_PER_MS} ms ({what})")
+        self._find(Finding(what=what, holds=holds, at_ns=self._now_ns(), stalled_ms=stall_ns // NS_PER_MS))
+
+    def _find(self, finding: Finding) -> None:
+        self._history.add(finding)
+        self._say(f"  {'holds' if finding.holds else 'DOES NOT HOLD'}: {finding.what}")
 
     def report(self, **figures: int) -> None:
         """Add measurements to the run's report."""

@@ -20,9 +20,9 @@ from garbagetruck.chaos.model import Lifetime
 from garbagetruck.chaos.processes.access import SERVICE, tls_address
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.settings import CALM
-from garbagetruck.chaos.scenarios.loads import with_sessions
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import PROGRESS_S_MAX, Stage, set_up_namespace
+from garbagetruck.chaos.workload import sessions
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.client.world import boottime_ns
@@ -80,15 +80,18 @@ async def certificates_replaced(stage: Stage) -> None:
     access = access_of(stage.cluster)
     access.issue(SERVICE, 2 * CERTIFICATE_S)  # each one expires within the run, so a client must use its successor
     endpoints = [tls_address(each) for each in stage.cluster.endpoints]
-    async with with_sessions(stage, stage.plan.size, endpoints=endpoints, **access.files(SERVICE)) as test:
+    await set_up_namespace(stage.cluster, sessions.NAMESPACE)
+    async with sessions.session_process(
+        endpoints, stage.plan.size, ttl_s=sessions.TTL_S, **access.files(SERVICE)
+    ) as process:
         for _ in range(stage.plan.times):
             await stage.during(CertificatesReplaced(CERTIFICATE_S), CERTIFICATE_S / 4, recovers=False)
         await stage.during(CertificatesReplaced(DAY_S), CERTIFICATE_S)
-        refused = await test.process.acquire()
+        refused = await process.acquire()
         stage.check(f"all sessions acquire with their new certificate; refused: {refused}", holds=not refused)
-        seen = await test.process.heartbeats()
+        seen = await process.heartbeats()
     stage.report(**asdict(seen))
-    stage.check(
+    stage.check_timing(
         f"no heartbeat is missed: {seen.renewals} succeeded, {seen.renewals_failed} failed, {seen.sessions_lost} lost",
         holds=bool(seen.renewals) and not seen.renewals_failed and not seen.sessions_lost,
     )

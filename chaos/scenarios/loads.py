@@ -1,7 +1,6 @@
 """Scenarios in which others load the cluster, while 100 sessions must lose nothing and the leader must stay."""
 
 import asyncio
-import math
 import shlex
 import statistics
 from collections.abc import AsyncIterator, Sequence
@@ -30,6 +29,8 @@ from garbagetruck.client.truck import connect
 
 RENEWAL_BATCHES_P99_MAX = 6
 """Under load, a renewal may take as long as so many full batches took on the same cluster without it."""
+TTL_BATCHES = 50
+"""On a machine where so many full batches take longer than `sessions.TTL_S`, that time is the sessions' TTL."""
 TIMED_BATCHES = 5
 EFFECT_S_MAX = 240.0
 """How long a load may take to show its effect."""
@@ -50,8 +51,9 @@ async def load_batches(stage: Stage) -> None:
 @load_scenario("load-lists", size=500_000)
 async def load_lists(stage: Stage) -> None:
     """20 callers list, and find nothing among 500,000 resources (--size): no session is lost, and the leader stays."""
+    await set_up_namespace(stage.cluster, NAMESPACE)
+    await until_effect(stage, Batches(2, total=stage.plan.size))
     async with with_sessions(stage) as test:
-        await test.until_effect(Batches(2, total=stage.plan.size))
         await test.run(EmptyLists(20))
 
 
@@ -68,7 +70,7 @@ async def load_memory(stage: Stage) -> None:
     await cap_memory(stage, stage.cluster.ids, stage.plan.size << 20)
     async with with_sessions(stage) as test:
         await test.fill_and_restart(MemoryFill(2), stage.cluster.ids)
-        await test.until_effect(Batches(1, total=BATCH))
+        await until_effect(stage, Batches(1, total=BATCH))
 
 
 @load_scenario("load-connections", size=2_000)
@@ -93,27 +95,32 @@ async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) ->
     await stage.during(Kill(node_ids), 0)
 
 
+async def until_effect(stage: Stage, load: Batches) -> None:
+    """Wait until the batches have their leases, or get none for `EFFECT_S_MAX`."""
+    async with stage.under(load, recovers=False):
+        granted = -1
+        while not load.proof and load.granted > granted:
+            granted = load.granted
+            await stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
+
+
+async def time_a_batch(stage: Stage) -> float:
+    """Return the median milliseconds of a lone caller's batch, which shows how fast this machine is today."""
+    batches = Batches(1, total=TIMED_BATCHES * BATCH)
+    await until_effect(stage, batches)
+    if not batches.calls_ms:
+        stage.fail("a lone caller's batch is answered")
+    return statistics.median(batches.calls_ms)
+
+
 @dataclass(slots=True)
 class LoadTest:
     """Runs loads beside the sessions. Unless it is `timed`, latency and elections are reported and not judged."""
 
     stage: Stage
     process: sessions.SessionProcess
+    batch_ms: float
     timed: bool = True
-
-    async def time_a_batch(self) -> float:
-        """Return the median milliseconds of a lone caller's batch, which shows how fast this machine is today."""
-        batches = Batches(1, total=TIMED_BATCHES * BATCH)
-        await self.until_effect(batches)
-        return statistics.median(batches.calls_ms or [math.inf])
-
-    async def until_effect(self, load: Batches) -> None:
-        """Wait until the batches have their leases, or get none for `EFFECT_S_MAX`."""
-        async with self.stage.under(load, recovers=False):
-            granted = -1
-            while not load.proof and load.granted > granted:
-                granted = load.granted
-                await self.stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
 
     async def run(self, load: Fault) -> None:
         async with self.measured(load):
@@ -123,7 +130,6 @@ class LoadTest:
     async def measured(self, load: Fault) -> AsyncIterator[None]:
         """Run the body under a load, which lasts for the plan's duration, until its effect, and for a heartbeat."""
         stage, loop = self.stage, asyncio.get_running_loop()
-        batch_ms = await self.time_a_batch() if self.timed else 0.0
         term = await stage.term()
         await self.process.heartbeats(reset=True)
         async with stage.under(load):
@@ -135,10 +141,10 @@ class LoadTest:
         changes = await stage.term() - term
         stage.report(**asdict(seen), leader_changes=changes)
         if self.timed:
-            bound = f"{RENEWAL_BATCHES_P99_MAX} lone batches of {batch_ms:.0f} ms"
+            bound = f"{RENEWAL_BATCHES_P99_MAX} lone batches of {self.batch_ms:.0f} ms"
             stage.check_timing(
                 f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
-                holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * batch_ms,
+                holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * self.batch_ms,
             )
             stage.check_timing(f"the leader stays; new terms: {changes}", holds=not changes)
 
@@ -147,7 +153,7 @@ class LoadTest:
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
         async with self.measured(watchers):
             await self.stage.within(EFFECT_S_MAX, lambda: watchers.watching)
-            await self.until_effect(Batches(1, total=leases))
+            await until_effect(self.stage, Batches(1, total=leases))
 
     async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
         """Fill capped nodes, restart one at a time, and release the leases."""
@@ -171,16 +177,17 @@ class LoadTest:
         while not (seen.renewals or seen.sessions_lost):
             await asyncio.sleep(POLL_S)
             seen = await self.process.heartbeats()
-        self.stage.check(f"no session is lost; lost: {seen.sessions_lost}", holds=not seen.sessions_lost)
+        self.stage.check_timing(f"no session is lost; lost: {seen.sessions_lost}", holds=not seen.sessions_lost)
         return seen
 
 
 @asynccontextmanager
-async def with_sessions(
-    stage: Stage, count: int = sessions.SESSIONS, *, endpoints: Sequence[str] = (), **tls: str
-) -> AsyncIterator[LoadTest]:
-    """Make the namespaces and start the sessions. The arguments are those of `session_process`."""
+async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIterator[LoadTest]:
+    """Make the namespaces, time a batch, and start sessions whose TTL fits that time."""
     for namespace in (NAMESPACE, sessions.NAMESPACE):
         await set_up_namespace(stage.cluster, namespace)
-    async with sessions.session_process(endpoints or stage.cluster.endpoints, count, **tls) as process:
-        yield LoadTest(stage, process)
+    batch_ms = await time_a_batch(stage)
+    ttl_s = max(sessions.TTL_S, TTL_BATCHES * batch_ms // 1_000)
+    stage.report(session_ttl_s=round(ttl_s))
+    async with sessions.session_process(stage.cluster.endpoints, count, ttl_s=ttl_s) as process:
+        yield LoadTest(stage, process, batch_ms)

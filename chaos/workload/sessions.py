@@ -60,11 +60,13 @@ class SessionProcess:
 
 
 @asynccontextmanager
-async def session_process(endpoints: Sequence[str], count: int = SESSIONS, **tls: str) -> AsyncIterator[SessionProcess]:
+async def session_process(
+    endpoints: Sequence[str], count: int = SESSIONS, *, ttl_s: float = TTL_S, **tls: str
+) -> AsyncIterator[SessionProcess]:
     """Keep sessions with two leases each in `NAMESPACE`, which must exist. `tls` names the files of a `Tls`."""
     process = await asyncio.create_subprocess_exec(
         *python(),
-        *("-m", __name__, str(count), ",".join(endpoints), json.dumps(tls)),
+        *("-m", __name__, str(count), str(ttl_s), ",".join(endpoints), json.dumps(tls)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -113,10 +115,10 @@ def _summary(sessions: Sequence[Session], renewals: Sequence[_Renewal]) -> Heart
     )
 
 
-async def _serve(count: int, endpoints: str, files: dict[str, str]) -> None:
+async def _serve(count: int, ttl_s: float, endpoints: str, files: dict[str, str]) -> None:
     async def open_session(truck: Truck, number: int) -> Session:
-        await asyncio.sleep(TTL_S / 3 * number / count)  # so that heartbeats meet every moment of the load
-        session = await stack.enter_async_context(truck.session(holder=f"service-{number}", ttl=TTL_S))
+        await asyncio.sleep(ttl_s / 3 * number / count)  # so that heartbeats meet every moment of the load
+        session = await stack.enter_async_context(truck.session(holder=f"service-{number}", ttl=ttl_s))
         for name in ("a", "b"):
             await session.acquire(f"{number}/{name}")
         return session
@@ -142,4 +144,4 @@ async def _serve(count: int, endpoints: str, files: dict[str, str]) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(int(sys.argv[1]), sys.argv[2], json.loads(sys.argv[3])))
+    asyncio.run(_serve(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3], json.loads(sys.argv[4])))
