@@ -3,7 +3,9 @@
 Usage: python tools/run_chaos.py [--seeds N] [--seed N] [--mutant NAME]... [--scenario NAME]... [--soak 2m] [--mass N]
     [--no-tests]
 
-Exit code 0: all passed; 1: a violation, a failed test, or a mutant survived; 3: a part was undecided or timed out;
+An undecided scenario has shown nothing, so it runs again. A violation is final.
+
+Exit code 0: all passed; 1: a violation, a failed test, or a mutant survived; 3: a part stayed undecided or timed out;
 130: interrupted, after all children have ended.
 """
 
@@ -33,6 +35,7 @@ MASS_BYTES_EACH = 3 * 3 * 1_024
 PASSED, VIOLATED, UNDECIDED, INTERRUPTED = 0, 1, 3, 130
 VERDICTS = {PASSED: "passed", VIOLATED: "VIOLATED", UNDECIDED: "undecided"}
 
+SCENARIO_TRIES = 3
 SIMULATION_S_MAX = 3_600.0
 TESTS_S_MAX = 14_400.0
 """On two cores they take about two hours, and more on a slow day."""
@@ -52,6 +55,8 @@ class Part:
     arguments: Sequence[str]
     s_max: float
     program: Sequence[str] = (*GARBAGETRUCK, "chaos")
+    tries: int = 1
+    """How often it may end undecided."""
 
 
 @dataclass(frozen=True)
@@ -76,8 +81,13 @@ def parts_of(chosen: argparse.Namespace) -> list[Part]:
             ["mutants", *chosen.mutant, "--jobs", JOBS],
             MUTANTS_S_MAX,
         ),
-        *(Part(f"scenario {name}", ["run", name, *seed], SCENARIO_S_MAX) for name in chosen.scenario or scenarios()),
-        Part(f"soak of {chosen.soak}", ["run", SOAK, "--duration", chosen.soak, *seed], MASS_S_MAX),
+        *(
+            Part(f"scenario {name}", ["run", name, *seed], SCENARIO_S_MAX, tries=SCENARIO_TRIES)
+            for name in chosen.scenario or scenarios()
+        ),
+        Part(
+            f"soak of {chosen.soak}", ["run", SOAK, "--duration", chosen.soak, *seed], MASS_S_MAX, tries=SCENARIO_TRIES
+        ),
     ]
     if not chosen.no_tests:
         parts.append(
@@ -87,7 +97,12 @@ def parts_of(chosen: argparse.Namespace) -> list[Part]:
         )
     if chosen.mass:
         parts.append(
-            Part(f"{chosen.mass} leases end at once", ["run", MASS, "--size", str(chosen.mass), *seed], MASS_S_MAX)
+            Part(
+                f"{chosen.mass} leases end at once",
+                ["run", MASS, "--size", str(chosen.mass), *seed],
+                MASS_S_MAX,
+                tries=SCENARIO_TRIES,
+            )
         )
     return parts
 
@@ -108,8 +123,16 @@ def free_bytes() -> int | None:
 
 
 def run(part: Part) -> Done:
-    """Run a part until it ends or times out."""
+    """Run a part until it is decided, has used its tries, or times out."""
     began_s = time.monotonic()
+    tried, (code, said) = 1, run_once(part)
+    while said == VERDICTS[UNDECIDED] and tried < part.tries:
+        tried, (code, said) = tried + 1, run_once(part)
+    return Done(part, code, said if tried == 1 else f"{said} at try {tried}", time.monotonic() - began_s)
+
+
+def run_once(part: Part) -> tuple[int, str]:
+    """Return the exit code and the verdict in words."""
     with subprocess.Popen([*part.program, *part.arguments]) as process:
         try:
             code = process.wait(part.s_max)
@@ -121,7 +144,7 @@ def run(part: Part) -> Done:
             # The child got the same Ctrl-C, and stops its own children.
             end(process)
             raise
-    return Done(part, code, said, time.monotonic() - began_s)
+    return code, said
 
 
 def end(process: "subprocess.Popen[bytes]") -> None:

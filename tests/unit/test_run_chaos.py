@@ -55,6 +55,16 @@ def test_timed_out_part_is_undecided(whole: Callable[..., int], capsys: pytest.C
     assert "not done after 0 minutes" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("ends", "code", "said"), [("30", 0, "passed at try 2"), ("10", 1, "VIOLATED"), ("3330", 3, "undecided at try 3")]
+)
+def test_only_an_undecided_part_runs_again(chaos, ends, code, said, tmp_path):
+    (tmp_path / "ends").write_text("\n".join(ends))
+    next_end = 'code=$(head -n 1 "$0"); tail -n +2 "$0" >"$0.new"; mv "$0.new" "$0"; exit $code'
+    done = chaos.run(chaos.Part("a scenario", [str(tmp_path / "ends")], 60.0, ("sh", "-c", next_end), tries=3))
+    assert (done.code, done.said) == (code, said)
+
+
 def test_plan_has_all_scenarios_that_fit_memory(
     chaos: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
