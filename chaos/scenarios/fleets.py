@@ -26,7 +26,8 @@ SERVICES = 20
 NAMESPACES = 10
 """Two services in each: too few for a namespace's own brake."""
 TTL_MS = 3_000
-GRACE_MS = 200
+GRACE_MS = TTL_MS
+"""A lease without a session counts only when it expires. However the heartbeats are spread, all do within a TTL."""
 CUT_TTLS = 3
 LOAD_S = 1.0
 SOON_S_MAX = 45.0
