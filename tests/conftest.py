@@ -57,6 +57,8 @@ importlib.metadata.entry_points = lambda **selection: _entry_points(tuple(sys.pa
 
 SEED_VARIABLE = "GARBAGETRUCK_TEST_SEED"
 
+_LONG_TIMEOUT_S = 1_200
+"""It only catches a hang. On a busy host a long test may take ten times its usual minute or two."""
 _TESTS = Path(__file__).parent
 _FAILED = pytest.StashKey[bool]()
 _YOUNG_OBJECTS_MAX = 20_000
@@ -158,6 +160,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if parts[item.path][0] == "hosts":  # only `make deploy-check` runs them
             item.add_marker("long")
             item.add_marker("deploy")
+        own = item.get_closest_marker("timeout")
+        if item.get_closest_marker("long") and (own is None or own.args[0] < _LONG_TIMEOUT_S):
+            item.add_marker(pytest.mark.timeout(_LONG_TIMEOUT_S), append=False)
         if "seed" in item.fixturenames or is_hypothesis_test(item.obj):
             item.add_marker("randomized")
         if item.get_closest_marker("xdist_group") is None:

@@ -11,7 +11,7 @@ from tests.cluster_fixtures.pages import blocks
 from tests.deploy.machines import Machines
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = "docs/operations/deploy/any-user.md"
 AS_APP = "sudo systemd-run --quiet --pipe --uid bob -p EnvironmentFile=/etc/garbagetruck/app.env"

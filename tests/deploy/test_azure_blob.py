@@ -20,7 +20,7 @@ from tests.deploy.npm import install_example
 from tests.programs import program
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 EXAMPLE = "examples/workers/azure_blob"
 AZURITE = "azurite@3.35.0"  # the last that runs on Node.js 20

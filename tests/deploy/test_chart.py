@@ -20,7 +20,7 @@ from tests.deploy.stand_ins import Site
 from tests.programs import program
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 READY_S = 5
 """In place of the chart's 35 s."""

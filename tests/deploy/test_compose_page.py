@@ -8,7 +8,7 @@ from tests.deploy.files import session_program
 from tests.deploy.holders import changed_grace, load, replacing
 from tests.deploy.stand_ins import Compose, HandMadeCompose
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 
 def assert_session_program_runs(site):

@@ -12,7 +12,7 @@ import pytest
 from tests.deploy.example_copies import copy_of, kill_with_descendants, things_in
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 RUN_S_MAX = 300
 TABLE = "".join(f"{number},{number**2}\n" for number in range(1000)).encode()

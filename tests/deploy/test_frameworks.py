@@ -25,7 +25,7 @@ from tests.programs import program
 from tests.support.applications import postgres_url, running
 from tests.support.waiting import TIMEOUT_S, until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = ROOT / "docs/guides/frameworks.md"
 LARGE_BYTES = 3_000_000

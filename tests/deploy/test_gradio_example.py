@@ -12,7 +12,7 @@ from tests.cluster_fixtures.ports import free_base_port
 from tests.deploy.example_copies import copy_of, kill_with_descendants, things_in
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_200)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 VISITOR = '''
 """Presses buttons, and prints the answers. A button without a text gets the picture."""

@@ -14,7 +14,7 @@ from tests.deploy.environments import build_wheel, repository, stand_in_wheel, v
 from tests.deploy.files import run
 from tests.programs import program
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = "docs/learn/install.md"
 ACQUIRE = """

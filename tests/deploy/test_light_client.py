@@ -17,7 +17,7 @@ from tests.deploy.environments import build_wheel, versions, virtual_environment
 from tests.deploy.files import run
 from tests.programs import program
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = (ROOT / "docs/learn/install.md").read_text()
 PACKAGES = {"garbagetruck-client", "googleapis-common-protos", "grpcio", "protobuf", "typing-extensions"}

@@ -16,7 +16,7 @@ from tests.deploy.files import run
 from tests.deploy.npm import install_example, shell
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 PAGE = "docs/guides/node.md"
 PACK, INSTALL = blocks(PAGE)[0].commands

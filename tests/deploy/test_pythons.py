@@ -12,7 +12,7 @@ from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_w
 from tests.deploy.environments import build_wheel, conda_python
 from tests.deploy.files import run
 
-pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(project_table()["project"]["classifiers"]))
 

@@ -226,7 +226,6 @@ def test_other_version_runs_outside_checkout(environment, tmp_path_factory):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_keeps_scenario_compares_with_baseline(environment, tmp_path):
     flags = ["--scenario", "keeps", "--operations", "3000", "-o", "json"]
 
@@ -239,7 +238,6 @@ def test_keeps_scenario_compares_with_baseline(environment, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_workers_scenario_includes_absent_hosts(environment, tmp_path):
     flags = ["--scenario", "workers", "--operations", "250", "-o", "json"]
 

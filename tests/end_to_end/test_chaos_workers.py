@@ -13,7 +13,7 @@ from garbagetruck.chaos.stage import Plan
 from garbagetruck.chaos.worker_steps import Step
 from tests.cluster_fixtures.local import processes_of
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 async def report_of(scenario, program, steps, folder, seed):

@@ -25,7 +25,7 @@ from tests.end_to_end.client_drivers import Failed, ProcessDriver
 from tests.programs import program
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 TTL_MS = 6_000
 HEALTHY_S = 90

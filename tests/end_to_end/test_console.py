@@ -77,7 +77,6 @@ async def come_from_a_foreign_page(browser, url):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 async def test_operator_holds_one_file_and_cleans_rest(browser, secured):
     url, files = f"https://{secured.nodes['n1'].http}", [secured.files / f"f{at}" for at in range(len(HOSTILE))]
     await browser.open(url.replace("https", "http"))

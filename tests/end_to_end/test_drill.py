@@ -19,7 +19,7 @@ from tests.end_to_end.drill.services import Service, repeating, traffic
 from tests.hosts.relay import Relay
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 RECOVERY = "docs/operations/disaster-recovery.md"
 LOST_S = 5

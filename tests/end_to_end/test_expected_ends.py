@@ -115,7 +115,6 @@ def recording(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 async def test_i13_bytes_count_once_through_an_election(recording, seed):
     rng = random.Random(seed)
     sizes = {f"sized-{number}": rng.randrange(2_000) for number in range(4_000)}

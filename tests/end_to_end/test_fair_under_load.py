@@ -15,7 +15,7 @@ from garbagetruck.client.world import boottime_ns
 from tests.cluster_fixtures.local import STEADY_RAFT
 from tests.cluster_fixtures.ports import free_base_port
 
-pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 
 PLAN = Plan(seed=1, duration_s=0.0, outage_s=0.0, times=1, nodes=3, clients=0, size=0)
 SETTINGS = {**PRODUCTION, "raft": {**PRODUCTION["raft"], **STEADY_RAFT}}

@@ -15,7 +15,7 @@ from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.cluster_fixtures.releases import code_of
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()")
 

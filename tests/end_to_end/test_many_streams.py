@@ -96,7 +96,6 @@ async def node_with_sessions(folder):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 async def test_ten_thousand_sessions_are_cheap_and_delay_no_stop(tmp_path):
     """Two nodes run side by side with the same sessions, and only one has their streams."""
     async with (

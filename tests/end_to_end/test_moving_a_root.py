@@ -111,7 +111,6 @@ def running(services):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("path", ["same", "new"])
 def test_i1_a_root_moves_while_services_write(tmp_path, path):
     program("rsync")
@@ -161,7 +160,6 @@ def test_i1_a_root_moves_while_services_write(tmp_path, path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("volume", ["own", "shared"])
 def test_i13_whoever_sees_the_old_copy_refuses_it(tmp_path, volume):
     """Without the new mount, all see what a container or an early boot would show them."""

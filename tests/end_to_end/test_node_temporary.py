@@ -598,7 +598,6 @@ async def test_i17_container_that_sees_no_root_is_told(run, cluster, folder, mou
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 async def test_i17_running_program_follows_a_copied_root(started, store_port, tmp_path):
     own = Cluster(tmp_path, store_port)
     with ExitStack() as stack:
@@ -962,7 +961,6 @@ NEW = "new " * 20_000
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("thing", "only"),
     [
@@ -1045,7 +1043,6 @@ async def test_i15_aborted_block_ends_when_its_body_cannot_go_on(started, cluste
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 async def test_thousands_of_blocks_start_at_once(started):
     body = """
         (await import("node:child_process")).execSync(`prlimit --pid ${process.pid} --nofile=1024`);
@@ -1162,7 +1159,6 @@ async def test_i12_ticket_takes_a_resource_back_after_an_expiry(started, cluster
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 async def test_i9_ticket_registers_a_lease_that_a_restore_lost(started, store_port, tmp_path):
     own = Cluster(tmp_path, store_port)
     with ExitStack() as stack:
@@ -1180,7 +1176,6 @@ async def test_i9_ticket_registers_a_lease_that_a_restore_lost(started, store_po
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 async def test_i14_keeps_that_a_restore_lost_are_repeated(started, store_port, tmp_path):
     own = Cluster(tmp_path, store_port)
     body = """

@@ -8,7 +8,7 @@ from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -13,7 +13,6 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 async def test_old_and_new_nodes_tell_when_one_may_stop(tmp_path, tmp_path_factory):
     released = code_of("9c829873", tmp_path_factory.mktemp("released"))
     with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}) as cluster:

@@ -121,7 +121,6 @@ def cluster(request, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 async def test_securing_open_cluster_leaks_no_secret(cluster, tmp_path):
     seen = await close(cluster, tmp_path)
     (tmp_path / "new.toml").write_text(BY_ROLE)

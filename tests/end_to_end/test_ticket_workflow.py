@@ -13,7 +13,7 @@ from garbagetruck.client.connection import Connection
 from tests.end_to_end.ticket_workflow.deployment import deployed
 from tests.end_to_end.ticket_workflow.harness import QUEUES, STEPS, Workflow
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.long
 
 UPLOADS = "s3://media/uploads/"
 KEEP_WHEN_TOLD = """

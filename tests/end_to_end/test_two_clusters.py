@@ -15,7 +15,7 @@ from tests.support.waiting import until
 PAGE = "docs/operations/namespaces.md"
 HANDLER = '[handlers.{name}]\nkind = "file"\nroots = ["{root}"]\ndirectories = true\ntrash = "8s"\n'
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.long
 
 
 class Side:

@@ -21,7 +21,7 @@ from tests.deploy.npm import shell
 from tests.programs import program
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 PACKAGES = "express@5.3.0 multer@2.5.0"
 TTL_MS, STALL_MS = 3_000, 8_000

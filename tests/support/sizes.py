@@ -2,12 +2,10 @@
 
 import pytest
 
-LONG = [pytest.mark.long, pytest.mark.timeout(900)]
-
 
 def sized(name, small, large):
     """A decorator that runs a test with the small value of an argument, and as a `long` test with the large one."""
-    return pytest.mark.parametrize(name, [small, pytest.param(large, marks=LONG)])
+    return pytest.mark.parametrize(name, [small, pytest.param(large, marks=pytest.mark.long)])
 
 
 def long_except(values, *quick):

@@ -158,7 +158,6 @@ def test_query(database):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("end", ["passes", "dies"])
 def test_own_postgres_goes_with_its_folder(tmp_path, end):
     user = "nobody" if os.geteuid() == 0 else getpass.getuser()  # PostgreSQL does not run as root

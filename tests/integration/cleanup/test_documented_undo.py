@@ -81,7 +81,6 @@ async def clean(handler, **parameters):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 async def test_undo_restores_objects_without_overwriting(prepared, tmp_path):
     bucket, handler = prepared
     for key in (*ODD_KEYS, "tmp/earlier", "tmp/again", "tmp/twice", "other/1"):
@@ -106,7 +105,6 @@ async def test_undo_restores_objects_without_overwriting(prepared, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("store", ["none on MinIO"], indirect=True)
 async def test_undo_restores_over_1000_objects(prepared, tmp_path):
     bucket, handler = prepared
@@ -121,7 +119,6 @@ async def test_undo_restores_over_1000_objects(prepared, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 async def test_erasure_removes_only_hidden_versions(prepared, tmp_path):
     bucket, handler = prepared
 

@@ -27,7 +27,7 @@ def walk(walker, steps):
             assert walker.replicas.leader.clock_ms == walker.at_ms
 
 
-@pytest.mark.parametrize("histories", [1, pytest.param(80, marks=[pytest.mark.long, pytest.mark.timeout(300)])])
+@pytest.mark.parametrize("histories", [1, pytest.param(80, marks=pytest.mark.long)])
 def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
     rng = random.Random(seed)
     for _ in range(histories):

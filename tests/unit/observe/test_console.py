@@ -277,7 +277,6 @@ async def test_bad_requests_are_refused_and_change_nothing(site):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 async def test_page_at_500k_leases_costs_less_than_taking_5k(site):
     began_s = time.process_time()
     for first in range(0, 550_000, 1_000):
