@@ -25,10 +25,11 @@ from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, namespace_pb2
 SERVICES = 20
 NAMESPACES = 10
 """Two services in each: too few for a namespace's own brake."""
-TTL_MS = 3_000
-GRACE_MS = TTL_MS
-"""A lease without a session counts only when it expires. However the heartbeats are spread, all do within a TTL."""
-CUT_TTLS = 3
+BEAT_S = 1.0
+TTL_MS, SESSION_TTL_MS, GRACE_MS = 3_000, 15_000, 10_000
+"""A third of the services has no session, which is too few for the brake. However late the heartbeats are, the sessions
+count as silent when the first grace is over. With heartbeats on time, none has expired by then."""
+CUT_S = 20.0
 LOAD_S = 1.0
 SOON_S_MAX = 45.0
 CALL_S = 10.0
@@ -37,7 +38,7 @@ AGAIN_S = 0.1
 
 @scenario("cut-fleet", covers=(26,))
 async def cut_fleet(stage: Stage) -> None:
-    """One of twenty services crashes and is cleaned up; the rest are cut off for three TTLs, and lose nothing."""
+    """One of twenty services crashes and is cleaned up; the rest are cut off beyond their TTLs, and lose nothing."""
     async with _fleet(stage) as fleet:
         crashed, *others = fleet.services
         await _until(stage, "every service has its lease", lambda: all(each.holds for each in fleet.services))
@@ -47,12 +48,12 @@ async def cut_fleet(stage: Stage) -> None:
         )
         fleet.check(others, "while one service has crashed")
         async with stage.under(_FleetCut(fleet.wires)):
-            await asyncio.sleep(CUT_TTLS * TTL_MS / 1_000)
-            fleet.check(others, f"after {CUT_TTLS} TTLs without the network")
+            await asyncio.sleep(CUT_S)
+            fleet.check(others, f"after {CUT_S:g} s without the network")
             brake = await fleet.brake()
             stage.check(f"the fleet's brake is engaged: {brake.reason}", holds=brake.engaged)
             for each in others:
-                each.holds = False  # by now that is so, and nobody could tell it
+                each.holds = False  # until it is answered again
         await _until(stage, "every service has its lease again", lambda: all(each.holds for each in others))
         fleet.check(others, "when the network is back")
         await fleet.until_released()
@@ -73,6 +74,10 @@ class _Service:
     _crashed: bool = False
 
     @property
+    def ttl_ms(self) -> int:
+        return SESSION_TTL_MS if self.has_session else TTL_MS
+
+    @property
     def is_kept(self) -> bool:
         return self.file.exists()
 
@@ -81,28 +86,30 @@ class _Service:
         self._crashed = True
 
     async def run(self) -> None:
-        """Acquire the lease whenever it is lost, and send three heartbeats in each TTL."""
+        """Acquire the lease whenever it is lost, and send heartbeats."""
         held = ""
         renew = self.caller.renew_session if self.has_session else self.caller.renew
         while not self._crashed:
             if not held:
                 held = await self._acquire()
-            elif (await renew(held, ttl_ms=TTL_MS)).outcome is Outcome.REFUSED:
+            elif (renewal := await renew(held, ttl_ms=self.ttl_ms)).outcome is Outcome.REFUSED:
                 held, self.holds = "", False
-            await asyncio.sleep(TTL_MS / 3_000 if held else AGAIN_S)
+            else:
+                self.holds |= renewal.ok
+            await asyncio.sleep(BEAT_S if held else AGAIN_S)
 
     async def _acquire(self) -> str:
         """Return the id of the session or lease to renew; empty on failure."""
         session_id = ""
         if self.has_session:
-            opened = await self.caller.open_session(self.caller.fresh_request_id(), ttl_ms=TTL_MS)
+            opened = await self.caller.open_session(self.caller.fresh_request_id(), ttl_ms=self.ttl_ms)
             if not opened.ok:
                 return ""
             session_id = opened.session_id
         cleanup = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": self.file.name})
         request_id = self.caller.fresh_request_id()
         taken = await self.caller.acquire(
-            self.name, request_id, ttl_ms=TTL_MS, session_id=session_id, cleanup=cleanup, renewed=not session_id
+            self.name, request_id, ttl_ms=self.ttl_ms, session_id=session_id, cleanup=cleanup, renewed=not session_id
         )
         self.holds = taken.ok
         return (session_id or taken.lease_id) if taken.ok else ""
@@ -193,7 +200,7 @@ def _service(stage: Stage, context: RunContext, number: int) -> _Service:
     file.write_text(f"of {name}\n", encoding="utf-8")
     chance = random.Random(f"{stage.plan.seed}/{name}")
     return _Service(
-        name, RecordingCaller(name, context, chance, f"fleet-{number % NAMESPACES}"), file, has_session=number % 2 == 0
+        name, RecordingCaller(name, context, chance, f"fleet-{number % NAMESPACES}"), file, has_session=number % 3 != 0
     )
 
 
