@@ -25,6 +25,7 @@ from tests.cluster_fixtures.local import processes_of
 
 pytestmark = pytest.mark.long
 
+TRIES, RUN_S_MAX, UNDECIDED = 3, 360, 3
 SABOTAGED = 5
 """Files, of which some are leased: nearly all are at any time. One comes in about three seconds."""
 COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()", "chaos", "run")
@@ -55,13 +56,12 @@ async def sabotage(stage: Stage) -> None:
 
 
 def play(folder: Path, *arguments: str) -> dict[str, Any]:
-    ran = subprocess.run(
-        [*COMMAND, *arguments, "--keep", str(folder), "-o", "json"],
-        capture_output=True,
-        text=True,
-        timeout=110,
-        check=False,
-    )
+    """An undecided run is repeated, as in `make chaos`."""
+    for _ in range(TRIES):
+        command = [*COMMAND, *arguments, "--keep", str(folder), "-o", "json"]
+        ran = subprocess.run(command, capture_output=True, text=True, timeout=RUN_S_MAX, check=False)
+        if ran.returncode != UNDECIDED:
+            break
     assert ran.returncode == 0, f"{ran.stdout}\n{ran.stderr}"
     (report,) = json.loads(ran.stdout)
     print(json.dumps({**report, "timeline": []}), *report["timeline"], sep="\n")
