@@ -11,6 +11,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TypeVar
 
+from garbagetruck.base.units import NS_PER_MS
+
 NEVER_NS = 1 << 62
 
 
@@ -158,6 +160,10 @@ class Disturbance:
     """Nodes that could reach no majority between `began_ns` and `healed_ns`, and ran on."""
 
 
+STANDSTILL_MS_MIN = 300
+"""Three heartbeats. Shorter stalls are harmless."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standstill:
     """The driving process was stalled, perhaps with the whole machine. Its observers and clients did nothing."""
@@ -174,7 +180,7 @@ class Finding:
     holds: bool
     at_ns: int
     stalled_ms: int = 0
-    """The longest standstill so far, if a stall breaks this check too. A failure is then undecided."""
+    """The longest standstill in the checked time, if a stall breaks this check too. A failure is then undecided."""
 
 
 Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding
@@ -198,6 +204,14 @@ class History:
     """The scenario fills the nodes on purpose."""
     figures: dict[str, int] = field(default_factory=dict)
     """The scenario's own measurements."""
+    turn_due_ns: int | None = None
+    """When the observer of standstills should wake next."""
+
+    def longest_standstill_ms(self, since_ns: int, now_ns: int) -> int:
+        """Of those that ended after `since_ns`, or 0. It includes one that its observer has yet to record."""
+        spans_ns = [each.ended_ns - each.began_ns for each in self.of(Standstill) if each.ended_ns > since_ns]
+        longest_ms = max([*spans_ns, 0 if self.turn_due_ns is None else now_ns - self.turn_due_ns]) // NS_PER_MS
+        return longest_ms if longest_ms >= STANDSTILL_MS_MIN else 0
 
     def add(self, record: Record) -> None:
         self.records.append(record)

@@ -48,7 +48,7 @@ def doubts_of(history: History) -> list[str]:
     faults = list(history.of(Disturbance))
     doubts = [f"{each.fault} did not bite" for each in faults if not each.proof]
     doubts.extend(
-        f"this process stood still for {each.stalled_ms} ms, which may be why it does not hold that {each.what}"
+        f"the host stood still for {each.stalled_ms} ms, which may be why it does not hold that {each.what}"
         for each in history.of(Finding)
         if each.stalled_ms and not each.holds
     )

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import grpc.aio
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.chaos.history import Cleaned, History, Standstill, StatusSample, UsageSample
+from garbagetruck.chaos.history import STANDSTILL_MS_MIN, Cleaned, History, Standstill, StatusSample, UsageSample
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster, Node
 from garbagetruck.v1 import cluster_pb2, event_pb2
@@ -17,8 +17,6 @@ LOOK_S = 0.5
 USAGE_EVERY = 2
 """Resource usage is sampled once in this many polls."""
 TURN_S = 0.05
-STANDSTILL_MS_MIN = 300
-"""Three heartbeats. Shorter stalls are harmless."""
 ROLES = {
     cluster_pb2.NODE_ROLE_LEADER: "leader",
     cluster_pb2.NODE_ROLE_FOLLOWER: "follower",
@@ -55,7 +53,7 @@ async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[
 async def notice_standstills(history: History, now_ns: Callable[[], int]) -> None:
     """Record, until cancelled, when the machine was paused or this loop was blocked."""
     while True:
-        due_ns = now_ns() + round(TURN_S * NS_PER_S)
+        history.turn_due_ns = due_ns = now_ns() + round(TURN_S * NS_PER_S)
         await asyncio.sleep(TURN_S)
         turned_ns = now_ns()
         if turned_ns - due_ns >= STANDSTILL_MS_MIN * NS_PER_MS:

@@ -13,10 +13,10 @@ from typing import Never
 
 import grpc.aio
 
-from garbagetruck.base.units import NS_PER_MS, NS_PER_S
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.checkers.latency import Latency, latency_of
 from garbagetruck.chaos.faults.fault import Fault
-from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome, Standstill
+from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
@@ -73,6 +73,9 @@ class Stage:
         self._history = context.history
         self._now_ns = context.now_ns
         self._say = say
+        self._timed_from_ns = 0
+        self._starts_timing = True
+        """The next fault begins the time that `check_timing` judges."""
 
     @asynccontextmanager
     async def under(
@@ -87,6 +90,8 @@ class Stage:
             self._record(f"{fault.name} (cannot be had here: {why_not})", self._now_ns(), self._now_ns(), fault)
             raise FaultUnavailable(f"{fault.name}: {why_not}")
         began_ns = self._now_ns()
+        if self._starts_timing:
+            self._timed_from_ns, self._starts_timing = began_ns, False
         self._say(fault.name)
         try:
             await fault.inject(self.cluster)
@@ -182,10 +187,16 @@ class Stage:
         """Record a check and its result."""
         self._find(Finding(what=what, holds=holds, at_ns=self._now_ns()))
 
-    def check_timing(self, what: str, *, holds: bool) -> None:
-        """Like `check`, for what a stall of the host breaks too. After such a stall, a failure is undecided."""
-        stall_ns = max((each.ended_ns - each.began_ns for each in self._history.of(Standstill)), default=0)
-        self._find(Finding(what=what, holds=holds, at_ns=self._now_ns(), stalled_ms=stall_ns // NS_PER_MS))
+    def check_timing(self, what: str, *, holds: bool, stalled_ms: int | None = None) -> None:
+        """Like `check`, for what a stall of the host breaks too. After such a stall, a failure is undecided.
+
+        Only a stall during the faults since the previous such checks counts. A scenario whose load stalls this process
+        passes in `stalled_ms`, as another process saw it.
+        """
+        now_ns, self._starts_timing = self._now_ns(), True
+        if stalled_ms is None:
+            stalled_ms = self._history.longest_standstill_ms(self._timed_from_ns, now_ns)
+        self._find(Finding(what=what, holds=holds, at_ns=now_ns, stalled_ms=stalled_ms))
 
     def _find(self, finding: Finding) -> None:
         self._history.add(finding)

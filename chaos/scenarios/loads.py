@@ -36,7 +36,6 @@ EFFECT_S_MAX = 240.0
 """How long a load may take to show its effect."""
 EVENT_BYTES_MIN = 40
 """The event of a new lease is larger: it has the lease's id and the resource's name."""
-POLL_S = 0.1
 
 load_scenario = partial(scenario, duration_s=60.0, covers=(27,), settings=PRODUCTION, heavy=True)
 
@@ -120,7 +119,9 @@ class LoadTest:
     stage: Stage
     process: sessions.SessionProcess
     batch_ms: float
+    ttl_s: float
     timed: bool = True
+    _lost: int = 0
 
     async def run(self, load: Fault) -> None:
         async with self.measured(load):
@@ -128,12 +129,12 @@ class LoadTest:
 
     @asynccontextmanager
     async def measured(self, load: Fault) -> AsyncIterator[None]:
-        """Run the body under a load, which lasts for the plan's duration, until its effect, and for a heartbeat."""
+        """Run the body under a load, which lasts for the plan's duration, until its effect, and for a TTL."""
         stage, loop = self.stage, asyncio.get_running_loop()
         term = await stage.term()
         await self.process.heartbeats(reset=True)
         async with stage.under(load):
-            end_s = loop.time() + stage.plan.duration_s
+            end_s = loop.time() + max(stage.plan.duration_s, self.ttl_s)
             yield
             await asyncio.sleep(end_s - loop.time())
             await stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
@@ -145,8 +146,11 @@ class LoadTest:
             stage.check_timing(
                 f"the p99 of {seen.renewals} renewals is under {bound}: {seen.renewal_ms_p99} ms",
                 holds=seen.renewal_ms_p99 < RENEWAL_BATCHES_P99_MAX * self.batch_ms,
+                stalled_ms=seen.sessions_stalled_ms,
             )
-            stage.check_timing(f"the leader stays; new terms: {changes}", holds=not changes)
+            stage.check_timing(
+                f"the leader stays; new terms: {changes}", holds=not changes, stalled_ms=seen.sessions_stalled_ms
+            )
 
     async def watch(self, count: int, *, leases: int) -> None:
         """Take leases as fast as one caller can, while all watch."""
@@ -160,6 +164,7 @@ class LoadTest:
         stage, cluster = self.stage, self.stage.cluster
         cluster.expected_warnings.append("memory")
         await self.run(fill)
+        await self.process.heartbeats(reset=True)
         for node_id in node_ids:
             await stage.during(Kill([node_id]), 0)
         async with connect(cluster.endpoints, namespace=NAMESPACE, timeout=EFFECT_S_MAX, token="", tls=False) as truck:
@@ -168,16 +173,16 @@ class LoadTest:
         stage.check(f"a full cluster releases leases; left: {left}", holds=not left)
         kills = sum(oom_kills(node.cgroup) for node in cluster.nodes.values() if node.cgroup)
         stage.check(f"no process ran out of memory; killed: {kills}", holds=not kills)
-        await self.process.heartbeats(reset=True)
+        await asyncio.sleep(self.ttl_s)
         stage.report(sessions_lost=(await self._check_sessions()).sessions_lost)
 
     async def _check_sessions(self) -> sessions.Heartbeats:
-        """Within a TTL, some session is renewed or lost."""
+        """Call it a TTL after a fault began. Each session is renewed or lost by then."""
         seen = await self.process.heartbeats()
-        while not (seen.renewals or seen.sessions_lost):
-            await asyncio.sleep(POLL_S)
-            seen = await self.process.heartbeats()
-        self.stage.check_timing(f"no session is lost; lost: {seen.sessions_lost}", holds=not seen.sessions_lost)
+        lost, self._lost = seen.sessions_lost - self._lost, seen.sessions_lost
+        self.stage.check_timing(
+            f"no session is lost; lost: {lost}", holds=not lost, stalled_ms=seen.sessions_stalled_ms
+        )
         return seen
 
 
@@ -190,4 +195,4 @@ async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIt
     ttl_s = max(sessions.TTL_S, TTL_BATCHES * batch_ms // 1_000)
     stage.report(session_ttl_s=round(ttl_s))
     async with sessions.session_process(stage.cluster.endpoints, count, ttl_s=ttl_s) as process:
-        yield LoadTest(stage, process, batch_ms)
+        yield LoadTest(stage, process, batch_ms, ttl_s)

@@ -14,10 +14,13 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from garbagetruck.base.children import python
+from garbagetruck.chaos.history import History
+from garbagetruck.chaos.observing import notice_standstills
 from garbagetruck.client import Tls
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.truck import Truck, connect
+from garbagetruck.client.world import boottime_ns
 
 NAMESPACE = "sessions"
 SESSIONS = 100
@@ -35,6 +38,8 @@ class Heartbeats:
     renewals: int
     renewals_failed: int
     renewal_ms_p99: int
+    sessions_stalled_ms: int
+    """The longest standstill of their process. It is nearly idle, so that was the host's doing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,13 +110,14 @@ def _time_renewals() -> list[_Renewal]:
     return renewals
 
 
-def _summary(sessions: Sequence[Session], renewals: Sequence[_Renewal]) -> Heartbeats:
+def _summary(sessions: Sequence[Session], renewals: Sequence[_Renewal], stalls: History) -> Heartbeats:
     took_s = sorted((each.ended_s or time.monotonic()) - each.began_s for each in renewals) or [0.0]
     return Heartbeats(
         sessions_lost=sum(each.lost.is_set() or any(one.lost.is_set() for one in each.leases) for each in sessions),
         renewals=sum(each.ok for each in renewals),
         renewals_failed=sum(bool(each.ended_s) and not each.ok for each in renewals),
         renewal_ms_p99=round(took_s[len(took_s) * 99 // 100] * 1_000),
+        sessions_stalled_ms=stalls.longest_standstill_ms(0, boottime_ns()),
     )
 
 
@@ -131,10 +137,13 @@ async def _serve(count: int, ttl_s: float, endpoints: str, files: dict[str, str]
             for _ in range(0, count, SESSIONS_PER_CONNECTION)
         ]
         sessions = await asyncio.gather(*(open_session(trucks[each % len(trucks)], each) for each in range(count)))
+        stalls = History()
+        stack.callback(asyncio.create_task(notice_standstills(stalls, boottime_ns)).cancel)
         while line := await asyncio.to_thread(sys.stdin.readline):
-            answer: object = asdict(_summary(sessions, renewals.copy()))
+            answer: object = asdict(_summary(sessions, renewals.copy(), stalls))
             if line == "reset\n":
                 renewals.clear()
+                stalls.records.clear()
             elif line == "acquire\n":
                 taken = await asyncio.gather(*(each.acquire(each.holder) for each in sessions), return_exceptions=True)
                 answer = sum(isinstance(each, BaseException) for each in taken)

@@ -1,6 +1,7 @@
 """What is noticed of a run besides its nodes."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,6 +13,13 @@ from garbagetruck.chaos.workload.caller import RunContext
 from tests.unit.replication.rig import turns
 
 BLOCKED_S = 2 * STANDSTILL_MS_MIN / 1_000
+STALL = Standstill(began_ns=0, ended_ns=400_000_000)
+
+
+def stage_of(history, now_ns=STALL.ended_ns):
+    plan = Plan(seed=1, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=1, size=0)
+    context = RunContext(nodes={}, history=history, now_ns=lambda: now_ns)
+    return Stage(cluster=None, context=context, object_folder=None, plan=plan, say=print)
 
 
 async def test_loop_stall_is_recorded_with_duration() -> None:
@@ -36,10 +44,27 @@ async def test_loop_stall_is_recorded_with_duration() -> None:
     ],
 )
 def test_timing_that_fails_after_a_stall_is_undecided(stalled, holds, violated, undecided):
-    history = History([Standstill(began_ns=0, ended_ns=400_000_000)] * stalled)
-    plan = Plan(seed=1, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=1, size=0)
-    context = RunContext(nodes={}, history=history, now_ns=lambda: 0)
-    stage = Stage(cluster=None, context=context, object_folder=None, plan=plan, say=print)
-    stage.check_timing("the leader stays", holds=holds)
+    history = History([STALL] * stalled)
+    stage_of(history).check_timing("the leader stays", holds=holds)
     assert ("not as it should be: the leader stays" in violations_of(history)) == violated
     assert any("400 ms" in each and each.endswith("the leader stays") for each in doubts_of(history)) == undecided
+
+
+async def test_stall_before_the_fault_excuses_nothing():
+    history = History([STALL])
+    stage = stage_of(history, 2 * STALL.ended_ns)
+    await stage.during(AsyncMock(unavailable=lambda _: "", proof="it bit"), 0, recovers=False)
+    stage.check_timing("the leader stays", holds=False)
+    assert "not as it should be: the leader stays" in violations_of(history)
+
+
+def test_stall_counts_before_its_observer_has_woken():
+    history = History(turn_due_ns=0)
+    stage_of(history).check_timing("the leader stays", holds=False)
+    assert not violations_of(history)
+
+
+def test_stall_that_another_process_did_not_see_excuses_nothing():
+    history = History([STALL])
+    stage_of(history).check_timing("no session is lost", holds=False, stalled_ms=0)
+    assert violations_of(history) == ["not as it should be: no session is lost"]
