@@ -186,13 +186,16 @@ class Watchers(Load):
 
 
 class SilentConnections(Load):
-    """Connections to each port of the leader that send nothing. One that the node closes is opened again."""
+    """Connections to each port of the leader that send nothing. They are opened over `spread_s`.
+
+    One that the node closes is opened again.
+    """
 
     PORTS = ("api", "http", "raft", "peer")
 
-    def __init__(self, each_port: int) -> None:
+    def __init__(self, each_port: int, *, spread_s: float = 1.0) -> None:
         super().__init__(f"{each_port} silent connections to each port of the leader", each_port * len(self.PORTS))
-        self._each_port = each_port
+        self._each_port, self._spread_s = each_port, spread_s
         self._opened = Counter(dict.fromkeys(self.PORTS, 0))
         self._closed = 0
 
@@ -209,7 +212,7 @@ class SilentConnections(Load):
     async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
         loop, node, kind = asyncio.get_running_loop(), self._nodes[0], self.PORTS[number % len(self.PORTS)]
         address = split_address(getattr(node.places, kind))
-        await asyncio.sleep(number / self._callers)
+        await asyncio.sleep(self._spread_s * number / self._callers)
         while node.alive:  # afterwards the port may be somebody else's
             with socket.socket() as connection, suppress(ConnectionError, TimeoutError):
                 connection.settimeout(0)

@@ -340,8 +340,17 @@ class Cluster:
         return (await self._until(_knows_leader, "no node knows a leader", timeout_s)).leader_id
 
     async def until_healthy(self, *, timeout_s: float) -> cluster_pb2.ClusterStatus:
-        """Wait until all nodes serve and have what the others have. Raises `ClusterFailed`."""
+        """Wait until all nodes serve. One may still have some hundred entries to apply. Raises `ClusterFailed`."""
         return await self._until(self._all_serve, f"it was not healthy within {timeout_s:g} s", timeout_s)
+
+    async def until_caught_up(self, *, timeout_s: float) -> None:
+        """Wait until all nodes serve, and have applied what any of them has now. Raises `ClusterFailed`."""
+        index = max(each.applied_index for each in (await self.until_healthy(timeout_s=timeout_s)).nodes)
+
+        def all_have_it(status: cluster_pb2.ClusterStatus) -> bool:
+            return self._all_serve(status) and all(each.applied_index >= index for each in status.nodes)
+
+        await self._until(all_have_it, f"not all nodes had applied entry {index} within {timeout_s:g} s", timeout_s)
 
     def _all_serve(self, status: cluster_pb2.ClusterStatus) -> bool:
         expected = [any(part in each for part in self.expected_warnings) for each in status.warnings]

@@ -31,6 +31,8 @@ RENEWAL_BATCHES_P99_MAX = 6
 """Under load, a renewal may take as long as so many full batches took on the same cluster without it."""
 TTL_BATCHES = 50
 """On a machine where so many full batches take longer than `sessions.TTL_S`, that time is the sessions' TTL."""
+OPENING_BATCHES = 10
+"""The silent connections are opened in the time of so many batches, or a slow machine would face a heavier load."""
 TIMED_BATCHES = 5
 EFFECT_S_MAX = 240.0
 """How long a load may take to show its effect."""
@@ -79,7 +81,7 @@ async def load_connections(stage: Stage) -> None:
         node.prelude = "ulimit -Sn 1024"  # the default of most shells and of systemd
     await stage.during(Kill(stage.cluster.ids), 0)
     async with with_sessions(stage) as test:
-        await test.run(SilentConnections(stage.plan.size))
+        await test.run(SilentConnections(stage.plan.size, spread_s=OPENING_BATCHES * test.batch_ms / 1_000))
 
 
 async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) -> None:
@@ -167,6 +169,7 @@ class LoadTest:
         await self.process.heartbeats(reset=True)
         for node_id in node_ids:
             await stage.during(Kill([node_id]), 0)
+            await cluster.until_caught_up(timeout_s=EFFECT_S_MAX)  # a few hundred full batches take a slow host long
         async with connect(cluster.endpoints, namespace=NAMESPACE, timeout=EFFECT_S_MAX, token="", tls=False) as truck:
             await truck.release_holder(HOLDER)
             left = (await truck.namespaces.get(NAMESPACE)).usage.leases
