@@ -37,8 +37,8 @@ class SteadyClock:
 
         def tick():
             with self._lock:
-                self._awaited[loop] = self.now_s()
-            loop.call_later(TICK_S, tick)
+                self._awaited[loop] = now_s = self.now_s()
+            loop.call_at(now_s + TICK_S, tick)  # a second reading could put it beyond what the clock may reach
 
         loop.time = self.now_s
         tick()
