@@ -104,7 +104,7 @@ def test_the_programs_of_the_page_run(node, cluster, project):
     node(f'{imports}const picture = "new";\n{program_under("The Node.js client", skipped=1)}')
     assert (project / "avatars/7.jpg").read_text() == "new"
     node(CONNECT + program_under("Leases"))
-    assert node(CONNECT + program_under("Get, explain and list")).endswith(" true\n")
+    assert node(CONNECT + program_under("Get, explain and list")).splitlines()[0].endswith(" true")
     assert node(CONNECT + program_under("Watch")) == "report already_gone\n"
     redis = """
         const redis = { del: (key) => (console.log(key), process.kill(process.pid, "SIGTERM")) };
