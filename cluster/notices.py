@@ -10,6 +10,8 @@ import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
 from garbagetruck.base.durations import format_remaining
@@ -50,6 +52,9 @@ SILENT_MS_MAX = 5 * MINUTE_MS
 CLOCK_SPEED_MIN = 0.9
 """The alerts in deploy/prometheus have the same thresholds."""
 OVERDUE_ROWS_MAX = 250
+SILENCES_SHOWN_MAX = 5
+SESSIONS_NAMED_MAX = 200
+"""Of one namespace's silent holders, and of one such holder's sessions. The others follow when those have ended."""
 
 
 class Severity(StrEnum):
@@ -129,12 +134,17 @@ def held_back(
     unknown_handlers: Mapping[str, int],
     disabled_handlers: Iterable[tuple[str, str, str]],
     absent_workers: Iterable[tuple[str, int]] = (),
+    *,
+    may_name: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[Notice]:
     """Everything that holds cleanups back, apart from the holds that people place on single resources.
 
     A disabled handler comes with the reason, and with the command that lets its cleanups go on, if there is one.
+    `may_name`: whether the reader may learn the names of resources in this namespace.
     """
     yield from _pauses(machine, clock_ms)
+    yield from _silences(machine, clock_ms)
+    yield from _locks(machine, clock_ms, may_name)
     yield from _brakes(machine, clock_ms)
     yield from _breakers(machine, clock_ms)
     for handler, number in unknown_handlers.items():
@@ -309,6 +319,47 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             yield notice(
                 left_ms, text, f"garbagetruck cleanup preview -n {name}", f"{RESUME} -n {name} --end-wait", name
             )
+
+
+def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+    """Many holders at once have one notice, because the brake that tells of them engages only after the wait."""
+    silences = machine.silences()
+    together = machine.silent_together(silences)
+    for name, group in groupby(sorted(silences, key=attrgetter("namespace")), attrgetter("namespace")):
+        some, look = list(group), f"garbagetruck session list -n {name}"
+        is_cut = name in together or "" in together
+        if is_cut or len(some) > SILENCES_SHOWN_MAX:
+            ends_ms = min(each.until_ms for each in some)
+            text = f"{counted(len(some), 'holder')} of namespace {name} went silent without exiting"
+            if is_cut:
+                text += f", and {together.get(name) or together['']} at once, so the network may be cut"
+            text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
+            is_long = is_cut and clock_ms - some[0].heard_ms >= SILENT_MS_MAX
+            rank = Severity.CRITICAL if is_long else Severity.WARNING
+            yield Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=rank)
+        for each in some[:SILENCES_SHOWN_MAX]:
+            text = (
+                f"{each.holder} in namespace {name} has been silent for {format_remaining(clock_ms - each.heard_ms)}, and"
+                f" keeps its leases, because it may be stopped or cut off{_ends(each.until_ms, clock_ms)}; go on only"
+                " if it is dead"
+            )
+            go_on = f"garbagetruck session close -n {name} {' '.join(each.session_ids[:SESSIONS_NAMED_MAX])}"
+            of_holder = f"{look} --holder={shlex.quote(each.holder)}"
+            yield Notice(Wait.SILENT, text, of_holder, go_on, name, ends_ms=each.until_ms, severity=Severity.INFO)
+
+
+def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+    for name, group in groupby(sorted(machine.locked(), key=attrgetter("namespace")), attrgetter("namespace")):
+        oldest, *others = group
+        is_named = may_name(name)
+        text = (
+            f"{oldest.name if is_named else 'a thing'} in namespace {name} is still locked,"
+            f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease"
+            f"{f', and so are {len(others)} more' if others else ''}; a program has its block open, or has left a child"
+            " behind; end that process, or go on if it does not need the thing"
+        )
+        go_on = f"garbagetruck cleanup now -n {name} --reason 'not in use' {shlex.quote(oldest.name)}"
+        yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on * is_named, name)
 
 
 def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:

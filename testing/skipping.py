@@ -95,9 +95,15 @@ class SkippingMachine(Machine):
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> None:
         """Every stream ends at once, because only the test decides which sessions live."""
 
+    @override
+    def quiet_ms(self, resource: Resource) -> None:
+        """No store is asked, because the process of a crashed holder runs on, and files know only real time."""
+
     def renew_sessions(self) -> None:
         if (until_ms := self.until_ms) is None:
             return
+        for each in self.silent:  # a crash is no silence
+            self._state.streams.discard(each)
         sessions = self._state.sessions
         short = [each for each in sessions.values() if each.deadline_ms < until_ms + each.ttl_ms]
         living = [each for each in short if each.id not in self.silent]

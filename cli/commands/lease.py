@@ -507,19 +507,27 @@ def get_session(invocation: Invocation, session_id: SessionId) -> None:
 @command(session_app, "close", MUTATION, CONFIRMATION, examples=["garbagetruck session close ID --yes"])
 def close_session(
     invocation: Invocation,
-    session_id: SessionId,
+    session_id: Annotated[list[str], typer.Argument(metavar="ID...", help="The sessions.")],
     on_behalf: Annotated[
         bool,
         typer.Option("--on-behalf/--own", help="With --on-behalf, cleanups wait for the rest of the session's TTL."),
     ] = True,
 ) -> None:
-    """Close a session, and release all its leases.
+    """Close sessions, and release all their leases.
 
-    A holder that is still running loses them.
+    A holder that is still running loses them. This also ends the wait for a silent holder.
     """
-    invocation.confirm(f"All leases of session {session_id} end, and what nobody else holds will be cleaned.")
-    released = call(invocation, lambda truck: truck.sessions.close(session_id, on_behalf=on_behalf))
-    fields = {"id": session_id, "released": released}
-    print_done(invocation.output, fields, "id", f"closed {session_id}; released {counted(released, 'lease')}")
-    if released and on_behalf:
+    invocation.confirm(
+        f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned."
+    )
+
+    async def work(truck: Truck) -> int:
+        total = 0
+        for each in session_id:
+            total += (released := await truck.sessions.close(each, on_behalf=on_behalf))
+            sentence = f"closed {each}; released {counted(released, 'lease')}"
+            print_done(invocation.output, {"id": each, "released": released}, "id", sentence)
+        return total
+
+    if call(invocation, work) and on_behalf:
         note(CLEANUP_WAITS)

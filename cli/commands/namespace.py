@@ -46,6 +46,7 @@ COLUMNS = (
     Column("ATTEMPTS MAX", lambda row: row["cleanup"]["attempts_max"], wide=True),
     Column("REVISION", wide=True),
     Column("WHY", lambda row: row["pause_reason"] or row["brake_state"]["reason"], wide=True),
+    Column("SILENCE WAIT", lambda row: format_duration(row["cleanup"]["silence_wait_ms"] or 0), wide=True),
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: that of --namespace.")]
@@ -87,6 +88,9 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
     sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
     grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
+    silence_wait: Annotated[
+        int | None, duration(help="How long a holder that is silent, and has not exited, is waited for.")
+    ] = None,
     attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
@@ -122,6 +126,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         attempts_max=attempts_max,
         retry_delay_ms_min=retry_delay_min,
         retry_delay_ms_max=retry_delay_max,
+        silence_wait_ms=silence_wait,
     )
     braking = Brake(
         enabled=brake,

@@ -20,11 +20,11 @@ UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
 """The cluster remembers a keep, but not the cleanup of what was kept."""
 ASKING = (
     *("resource forget", "resource unhold", "session close"),
-    *("cleanup resume", "cleanup retry", "cleanup close-breaker", "handler accept"),
+    *("cleanup resume", "cleanup retry", "cleanup now", "cleanup close-breaker", "handler accept"),
 )
 """The advised commands that may ask first."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
-NEEDS_RESOURCE = ("lease acquire --unkeep", "resource forget", "cleanup retry", "cleanup history")
+NEEDS_RESOURCE = ("lease acquire --unkeep", "resource forget", "cleanup retry", "cleanup history", "cleanup now")
 """These can be completed only in a message about one resource."""
 
 
@@ -60,6 +60,8 @@ def _with_arguments(invocation: Invocation, words: str) -> str:
         return f"`{words}`"
     if words == "resource forget":
         words += " --reason 'given up'"
+    elif words == "cleanup now":
+        words += " --reason 'not in use'"
     elif words == "lease acquire --unkeep":
         words += " --ttl 1s" + "".join(f" --cleanup {quoted(each)}" for each in invocation.cleanups)
         if not invocation.cleanups:

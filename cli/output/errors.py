@@ -48,6 +48,7 @@ FLAG_OF_FIELD = {
     "cleanup.parameters": "--cleanup",
     "cleanup.retry_delay_ms_max": "--retry-delay-max",
     "cleanup.retry_delay_ms_min": "--retry-delay-min",
+    "cleanup.silence_wait_ms": "--silence-wait",
     "dir": "--dir",
     "duration_ms": "--for",
     "error_contains": "--error-contains",

@@ -22,9 +22,11 @@ from garbagetruck.cluster.handlers.interface import (
     CleanupResult,
     InvalidParametersError,
     Keep,
+    NotYet,
     ObservationError,
     Verdict,
 )
+from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_DONE, TaskAnswer
 
 
@@ -35,8 +37,15 @@ class FileCleaner:
         self._handler = handler
 
     async def observe(self, task: Task) -> str | None:
+        parameters = {"path": task.path}
         try:
-            return await self._handler.observe({"path": task.path})
+            return await self._handler.observe(
+                parameters if task.quiet_ms is None else Doubted(parameters, task.quiet_ms)
+            )
+        except NotYet as answer:
+            task.not_yet(str(answer), answer.again_in_s or 0)
+            assert task.answer is not None, "it was just recorded"
+            task.answer.is_locked = isinstance(answer, Locked)
         except InvalidParametersError as error:
             task.failed(str(error), retry=False, of_target=True)
         except ObservationError as error:

@@ -69,13 +69,17 @@ class Sessions(Service):
         The cleanups wait for what was left of the session. Its holder itself says `on_behalf=False`.
         Raises `SessionNotFound`, and `SessionEnded` when it had expired. A second close is no error.
         """
+        return await self.call_close(session_id, timeout, on_behalf=on_behalf, actor=user_at_host() * on_behalf)
+
+    async def call_close(self, session_id: str, timeout: float | None, *, on_behalf: bool, actor: str = "") -> int:
+        """A holder names no `actor`. That would make its close an operator's, which overrules the locks of blocks."""
         answer = await self._caller.mutate(
             lambda stubs: stubs.session.CloseSession,
             timeout,
             session_pb2.CloseSessionRequest,
             session_id=session_id,
             on_behalf=on_behalf,
-            actor=user_at_host() if on_behalf else "",
+            actor=actor,
         )
         return answer.message.lease_count
 

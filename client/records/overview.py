@@ -37,6 +37,7 @@ class CleanupSettings:
     attempts_max: int | None = None
     retry_delay_ms_min: int | None = None
     retry_delay_ms_max: int | None = None
+    silence_wait_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

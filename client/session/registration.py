@@ -237,13 +237,13 @@ class Registration:
             return  # this cluster ignores `on_behalf`, so the session expires instead
         session_id = self.session_id
         try:
-            await self._calls.close(session_id, on_behalf=waits)
+            await self._calls.call_close(session_id, None, on_behalf=waits)
         except (SessionEnded, SessionNotFound) as error:
             if self._state.resumes and self._has_expired(error):
                 return
             # Register the leases first, so that their resources are cleaned and not forgotten.
             await self._renew_replaced(session_id, error, within_s)
-            await self._calls.close(self.session_id, on_behalf=waits)
+            await self._calls.call_close(self.session_id, None, on_behalf=waits)
 
     # -- What a heartbeat does besides renewing ------------------------------------------------------------------------
 

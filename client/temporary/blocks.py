@@ -1,6 +1,7 @@
 """The blocks around temporary things.
 
 - A new thing is leased before it is made, and is made only where it can be cleaned.
+- A local thing is also locked, so that no fault of the client or the cluster deletes it under its block (I18).
 - A keep ends the block's own lease. A second lease would register the cleanup again after a restore (I14).
 - A ticket ends only with a block whose work completed, or at the program's word, and before that block's lease.
 
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, cast
 
 from typing_extensions import override
 
+from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME, TICKET_PREFIX
 from garbagetruck.client.connection.caller import seconds
 from garbagetruck.client.connection.portal import CANNOT_WAIT
@@ -116,6 +118,7 @@ class Temporary(ShortTracebacks, ABC):
         self._block: Block | None = None
         self._blocks_on_the_way: list[Block] = []
         """Those of the folders with a link that leads to the thing."""
+        self._locks: list[Lock] = []
         self._ticket = ""
         self._unawaited: list[str] = []
         """The methods that were called under `async with`, and have not begun."""
@@ -478,11 +481,17 @@ class Temporary(ShortTracebacks, ABC):
         self._leasing.blocks.add(self)
         try:
             self._place, self._is_open = await self._begin(), True
-        except BaseException:
+        except BaseException as error:
+            self._unlock(error)
             for block in self._blocks():
                 block.abandon()
             self._leasing.blocks.discard(self)
             raise
+
+    def _unlock(self, error: BaseException | None) -> None:
+        """Call it before the release, so that the cleanup does not meet the lock."""
+        while self._locks:
+            self._locks.pop().release(is_exit=isinstance(error, SystemExit))
 
     def _lies_in_open_block(self, location: str) -> bool:
         """Whether another block of this client relies on a lease of this thing, or of a folder above it."""
@@ -502,6 +511,7 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _exit(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
+        self._unlock(error)
         connection = self._leasing.caller.connection
         if self._ends_ticket and self._failed and error is None:
             logger.warning("the ticket of %s %s", self, STAYS_OPEN)
@@ -611,6 +621,7 @@ class New(Temporary):
         await self._acquire(
             found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place), ticket=self._ticket, drawn=True
         )
+        self._locks.append(places.lock(place))
         if not places.is_in_bucket(place):
             places.create(places.path_of(place), self._mode, is_folder=self._is_folder)
         return place
@@ -660,6 +671,7 @@ class Existing(Temporary):
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
                 if found.resource:
                     await self._acquire(found.resource, existing=True, generation=found.generation, ticket=self._ticket)
+                    self._locks.append(places.lock(found.place, is_part=found.is_part))
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
                 if found.doubt:

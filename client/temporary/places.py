@@ -19,6 +19,7 @@ from pathlib import Path
 
 from garbagetruck.base import mounts
 from garbagetruck.base.hosts import HOST_FILE, machine_of
+from garbagetruck.base.in_use import Lock
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME, CLUSTER_FILE, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
@@ -152,6 +153,15 @@ def path_of(place: Place) -> Path:
 
 def location_of(place: Place) -> str:
     return f"{place.root}/{place.path}" if is_in_bucket(place) else str(path_of(place))
+
+
+def lock(place: Place, *, is_part: bool = False) -> Lock:
+    """Lock a local thing, or for a part each folder that may be its owner."""
+    paths = map(str, Path(place.path).parents[:-1]) if is_part else [place.path]
+    taken = Lock(f"{place.root}/{HOST_FILE if place.host else ID_FILE}", paths)
+    if place.root and not is_in_bucket(place):
+        taken.take()
+    return taken
 
 
 def is_missing(place: Place) -> bool:

@@ -76,6 +76,8 @@ class Task:
     """What was recorded."""
     sizes: list[int] = field(default_factory=list, repr=False)
     """What `removed` was given, unchecked."""
+    quiet_ms: int | None = field(default=None, repr=False)
+    """As in the API's `Task`."""
 
     @property
     def remaining(self) -> float:

@@ -558,7 +558,7 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
         _need_operator(call, "close a session of this holder")
     on_behalf = _revokes(call, on_behalf=request.on_behalf, foreign=foreign)
     operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
-    if on_behalf and call.node.machine.features.causes:
+    if on_behalf and call.node.machine.features.causes and (foreign or request.actor):  # not a holder that exits
         operation = replace(operation, actor=call.actor(request.actor))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)

@@ -65,10 +65,11 @@ async def delete_namespace(
 def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     machine = view.machine
     usage = machine.usage(namespace.name)
+    silence_wait_ms = namespace.silence_wait_ms if machine.features.silence_waits else 0
     return namespace_pb2.Namespace(
         name=namespace.name,
         limits=namespace_pb2.NamespaceLimits(**asdict(namespace.limits)),
-        cleanup=namespace_pb2.CleanupSettings(**asdict(namespace.cleanup)),
+        cleanup=namespace_pb2.CleanupSettings(**asdict(namespace.cleanup), silence_wait_ms=silence_wait_ms),
         pause=namespace_pb2.CleanupPause(
             paused=machine.cleanups_paused or namespace.paused,
             all_namespaces=machine.cleanups_paused,
@@ -111,6 +112,7 @@ def set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, 
         revision=request.revision,
         given=tuple(given),
         brake_wait_ms_max=request.brake.wait_ms_max if request.brake.HasField("wait_ms_max") else None,
+        silence_wait_ms=request.cleanup.silence_wait_ms if request.cleanup.HasField("silence_wait_ms") else None,
     )
 
 

@@ -238,8 +238,11 @@ def add_notices(
     machine, clock_ms = view.machine, view.clock_ms
     unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
     disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
+    held_back = notices.held_back(
+        machine, clock_ms, dict(unknown), disabled, absent, may_name=lambda name: sight.can(READ) and sight.covers(name)
+    )
     for messages, found, sees in (
-        (status.held_back, notices.held_back(machine, clock_ms, dict(unknown), disabled, absent), sight.enters),
+        (status.held_back, held_back, sight.enters),
         (status.finds_nothing, notices.finds_nothing(machine, with_names=sight.can(READ)), sight.covers),
     ):
         seen = [

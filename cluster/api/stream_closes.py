@@ -5,7 +5,8 @@ gRPC does not say why a call was cancelled. So a close is reported only if nothi
 - The holder was heard so shortly before that no heartbeat was overdue, and no ping can have timed out.
 - This node is not stopping, and has not answered a heartbeat of the session since.
 
-A report that is lost does no harm: the holder then counts as silent. `machine/departures.py` records the others.
+A report that is lost only delays: the holder then counts as silent, and is waited for.
+`machine/departures.py` records the others.
 """
 
 import asyncio
@@ -20,9 +21,9 @@ from garbagetruck.cluster.machine.operations import NoteStreamClosed
 
 PING_TIMEOUT_MS = 25_000
 SILENCE_S_MAX = 21.0
-"""Safely below that timeout, and above the pause between the heartbeats of a TTL of one minute."""
+"""Safely below that timeout, and above the longest pause between the heartbeats of a session with a stream."""
 SETTLE_S_MAX = 1.0
-"""A report waits for the program's last calls. One of them may close the session, which then needs no report."""
+"""A close is reported at once, and again after this time: the program's last calls may have renewed the session."""
 TIMEOUT_S = 3.0
 RETRY_S = 0.2
 
@@ -88,7 +89,11 @@ class StreamCloses:
             del self._reports[session_id]
 
     async def _report(self, stream: Watched, closed_s: float) -> None:
+        await self._insist(stream, closed_s)
         await asyncio.sleep(min(stream.ttl_s / 4, SETTLE_S_MAX))
+        await self._insist(stream, closed_s)
+
+    async def _insist(self, stream: Watched, closed_s: float) -> None:
         while True:
             with suppress(OperatingError):  # the session cannot expire without a leader either
                 return await self._submit(stream, closed_s)

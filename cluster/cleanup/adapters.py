@@ -251,6 +251,10 @@ class NodeLedger(Ledger, ApplyListener):
         return features.at(min(self._machine.feature_level, self._machine.level))
 
     @override
+    def quiet_ms(self, resource: Resource) -> int | None:
+        return self._machine.quiet_ms(resource)
+
+    @override
     def is_kept(self, target: str) -> bool:
         return self._machine.is_kept(target)
 

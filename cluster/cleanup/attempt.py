@@ -67,6 +67,7 @@ from garbagetruck.cluster.handlers.interface import (
     SizedIdentity,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
@@ -139,6 +140,9 @@ class Attempt:
         assert resource.cleanup is not None, "a due resource has a cleanup"
         self.handler = registered.handler
         self.parameters = dict(resource.cleanup.parameters)
+        quiet_ms = context.ledger.quiet_ms(resource)
+        self.observed = self.parameters if quiet_ms is None else Doubted(self.parameters, quiet_ms)
+        """The parameters for `observe`."""
         self.line = (resource.namespace, id(registered.settings))
         """Equal for attempts that may share a batch. The commit queue lets namespaces take turns."""
         self.timeout_ms = registered.settings.attempt_timeout_ms or context.settings.attempt_timeout_ms
@@ -254,7 +258,8 @@ class Attempt:
 
     def _postpone(self, answer: NotYet) -> None:
         """Without a claim, the resource can still be leased, and no attempt is used up."""
-        self.operation = postponement_of(self._resource, answer)
+        is_locked = isinstance(answer, Locked) and self._context.ledger.features().witnesses
+        self.operation = replace(postponement_of(self._resource, answer), is_locked=is_locked)
 
     def _claim_of(self, found: str | CleanupResult) -> ClaimCleanup:
         resource = self._resource

@@ -68,6 +68,9 @@ class Ledger(Protocol):
     def is_kept(self, target: str) -> bool:
         """Whether the cluster remembers a keep of this target. If so, it cannot be claimed."""
 
+    def quiet_ms(self, resource: Resource) -> int | None:
+        """What its handler has to ask the store: see `machine/witnesses.py`."""
+
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         """Apply the operations in order, one outcome each, preferably in one batch.
 

@@ -75,7 +75,7 @@ class Pipeline:
                 asked.append(attempt)
             else:
                 self._pass_on(attempt, self._claim)
-        ask = partial(observe_all, [each.handler for each in asked], [each.parameters for each in asked])
+        ask = partial(observe_all, [each.handler for each in asked], [each.observed for each in asked])
         await self._ask(asked, ask, self._context.settings.observe_timeout_ms / 1_000, observed)
 
     async def _claim(self, batch: Batch) -> None:

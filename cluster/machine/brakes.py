@@ -8,14 +8,17 @@ Invariants:
 - A brake counts holders, not leases, and only expiries. One crashed service with ten thousand leases does not engage
   it; a network cut does.
 - A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
-- Once a holder has lost a lease, those that are `overdue` or miss their heartbeats count as missing, too.
+- Once a holder has lost a lease, those that are `overdue` or miss their heartbeats count as missing, too. Those that
+  went silent at another time do not count at all.
 - Replacements never count against silent holders: they neither keep a brake off, nor end it.
 - A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
 - An open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
 """
 
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator
-from itertools import islice, takewhile
+from itertools import filterfalse, islice, takewhile
 from math import ceil
 from typing import NamedTuple, TypeVar
 
@@ -128,31 +131,30 @@ def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     namespace_name, holder = lease.namespace, lease.holder
     heard_ms = departures.note_loss(state, lease) if state.features.departures else None
     if heard_ms is not None and kind is HEARTBEAT:
-        _engage_for_straggler(state, state.namespaces[namespace_name], heard_ms)
+        _engage_for_straggler(state, state.namespaces[namespace_name], heard_ms, lease.ttl_ms)
     recent = state.expired_holders.setdefault(namespace_name, {})
     recent.pop(holder, None)
     recent[holder] = state.clock_ms
     _note_missing(state, namespace_name, holder)
 
 
-def _engage_for_straggler(state: State, namespace: Namespace, heard_ms: int) -> None:
+def _engage_for_straggler(state: State, namespace: Namespace, heard_ms: int, ttl_ms: int) -> None:
     """A holder with a long TTL may have been cut off when replacements ended a brake, which would have held its things.
 
     This brake has no known holders, and so waits for every missing one.
     """
     replaced_ms = max(departures.losses(state, scope).replaced_ms for scope in (namespace.name, FLEET))
-    if replaced_ms and heard_ms <= replaced_ms and _is_counted(namespace):
+    was_known = state.features.silence_waits and heard_ms + ttl_ms < replaced_ms  # and that brake had left it out
+    if replaced_ms and heard_ms <= replaced_ms and not was_known and _is_counted(namespace):
         state.brake_missing[namespace.name] = {}
         _store(state, namespace.name, reason := sentences.brake_engaged_again(), 0)
         state.emit(EventType.BRAKE_ENGAGED, namespace.name, detail=reason)
 
 
 def note_silence(state: State, session: Session) -> None:
-    """Record that a holder's session just became overdue, and evaluate both brakes."""
+    """Record that a holder's session just became overdue. `judge` and `judge_fleet` follow."""
     departures.note_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
     _note_missing(state, session.namespace, session.holder)
-    judge(state, session.namespace)
-    judge_fleet(state, alarmed=True)
 
 
 def _note_missing(state: State, namespace_name: str, holder: str) -> None:
@@ -203,8 +205,10 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     newcomers = departures.newcomers(state, list(recent)) if may_be_enough else 0
     if not _too_many(settings, missing_max, known_min - min(missing_max, newcomers)):
         return  # too few even for the smallest possible total, so skip the exact count
-    known = lost + max(0, with_leases - sum(_count_lost_with_leases(state, name) for name in recent))
+    apart = departures.silent_apart(state, recent)
+    known = lost + max(0, with_leases - len(apart) - sum(_count_lost_with_leases(state, name) for name in recent))
     missing = [(name, each) for name, some in overdue.items() for each in sorted(some) if each not in recent[name]]
+    missing = list(filterfalse(apart.__contains__, missing))
     unheard = silent + len(missing)
     known -= min(lost + unheard, newcomers)  # one in place of each, at most
     if not _too_many(settings, lost + unheard, known):
@@ -343,6 +347,29 @@ def count_cut_off(state: State) -> dict[str, int]:
             silent, exited = count_missing(state, scope)
             if silent > exited or silent >= BrakeSettings().holders_min:
                 found[scope] = silent
+    return found
+
+
+def count_silent_together(state: State, silent: Iterable[tuple[HolderKey, int]]) -> dict[str, int]:
+    """For each scope, the holders that went silent within one window, if they would be enough for its brake.
+
+    `silent`: each holder with the time at which it was last heard, the earliest first. A brake that is off counts too.
+    """
+    scopes: dict[str, list[tuple[HolderKey, int]]] = defaultdict(list)
+    for each in silent:
+        scopes[each[0][0]].append(each)
+        scopes[FLEET].append(each)
+    found = {}
+    for scope, some in scopes.items():
+        names = list(state.namespaces) if scope == FLEET else [scope]
+        settings = (state.fleet or FleetBrake()).settings if scope == FLEET else state.namespaces[scope].brake
+        window_ms, times_ms = max(state.namespaces[each].brake.window_ms for each in names), [each[1] for each in some]
+        count, first = max((bisect_right(times_ms, ms + window_ms) - at, at) for at, ms in enumerate(times_ms))
+        known = sum(state.renewers_with_leases.get(each, 0) for each in names) - (len(some) - count)
+        known -= min(count, departures.newcomers(state, names))
+        sources = {_source_of(key) for key, _ in some[first : first + count]}
+        if len(sources) >= settings.holders_min and _too_many(settings, count, known):
+            found[scope] = count
     return found
 
 

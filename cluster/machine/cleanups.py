@@ -299,6 +299,8 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
         return refusal
     because = _cut(operation.because)
     begins, due_ms = _store_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
+    if operation.is_locked:
+        state.answers.put(resource.key, replace(state.answers[resource.key], is_locked=True))
     transitions.postpone(state, resource, due_ms)
     if begins:  # the same answer may repeat for years
         state.chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))

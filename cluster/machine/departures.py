@@ -11,7 +11,7 @@ Invariants:
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ from garbagetruck.cluster.machine.state import State
 ROLLOUT_MS = 600_000
 """A holder that arrived at most this long before another was last heard may be its replacement."""
 CLOSE_SHOWN_TTL_MS_MAX = 60_000
-"""With a longer TTL, the close of a stream may be too long after a heartbeat to show an exit."""
+"""With a longer TTL, a client before 0.6 sends heartbeats too seldom for the close of its stream to show an exit."""
 
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
@@ -34,11 +34,12 @@ def note_attached(state: State, session: Session, stream_id: str) -> None:
 
 
 def close_is_news(state: State, session_id: str, stream_id: str) -> bool:
-    """Whether the close of this stream would say something that the brakes need."""
-    stream = state.streams.get(session_id)
-    if stream is None or stream.stream_id != stream_id or stream.is_closed:
+    """Whether the close of this stream would show an exit. A dying program's last call may void an earlier report."""
+    stream, session = state.streams.get(session_id), state.sessions.get(session_id)
+    if stream is None or session is None or stream.stream_id != stream_id:
         return False
-    return session_id in state.sessions and session_id in state.leases_by_session and session_id not in state.overdue
+    is_known = is_closed(state, session) if state.features.silence_waits else stream.is_closed
+    return not is_known and session_id in state.leases_by_session and session_id not in state.overdue
 
 
 def note_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
@@ -69,16 +70,46 @@ def note_session_end(state: State, session: Session, heard_ms: int) -> None:
 def note_loss(state: State, lease: Lease) -> int | None:
     """Record an expiry before the brakes count it. Return when its holder was last heard, or None if it has exited."""
     key, stream = (lease.namespace, lease.holder), state.streams.get(lease.session_id)
+    ended_ms = state.draining[lease.session_id].ended_ms if lease.session_id else lease.deadline_ms
+    heard_ms = ended_ms - lease.ttl_ms if stream is None else stream.heard_ms
+    if state.features.silence_waits:
+        _note_span(state, lease.namespace, heard_ms, heard_ms + lease.ttl_ms)
     if stream is not None and stream.is_closed:
         if not _is_missing(state, key):
             state.exits.put(key, Marked(*key))
         return None
-    ended_ms = state.draining[lease.session_id].ended_ms if lease.session_id else lease.deadline_ms
-    heard_ms = ended_ms - lease.ttl_ms if stream is None else stream.heard_ms
     note_silence(state, key, heard_ms, has_stream=stream is not None)
     if stream is not None and lease.ttl_ms <= CLOSE_SHOWN_TTL_MS_MAX and not losses(state, key[0]).had_stream:
         state.losses.put(key[0], replace(losses(state, key[0]), had_stream=True))
     return heard_ms
+
+
+def _note_span(state: State, name: str, from_ms: int, to_ms: int) -> None:
+    """Widen the time in which the recent losses of a namespace began, or start it anew."""
+    old, recent = losses(state, name), state.expired_holders.get(name)
+    if recent and next(reversed(recent.values())) > state.clock_ms - state.namespaces[name].brake.window_ms:
+        from_ms, to_ms = min(from_ms, old.lost_from_ms), max(to_ms, old.lost_to_ms)
+    if (from_ms, to_ms) != (old.lost_from_ms, old.lost_to_ms):
+        state.losses.put(name, replace(old, lost_from_ms=from_ms, lost_to_ms=to_ms))
+
+
+def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
+    """The overdue holders that went silent more than a brake's window before or after the `recent` losses.
+
+    `recent`: the holders that lost leases, for each namespace that the brake counts.
+    """
+    spans = [losses(state, name) for name, some in recent.items() if some]
+    if not (state.features.silence_waits and all(each.lost_to_ms for each in spans)):  # or one is from before that
+        return set()
+    from_ms, to_ms = min(each.lost_from_ms for each in spans), max(each.lost_to_ms for each in spans)
+    apart: dict[HolderKey, bool] = {}
+    for each in state.overdue.values():
+        name, key = each.namespace, (each.namespace, each.holder)
+        if name in recent and each.holder not in recent[name] and each.holder in state.renewed_leases[name]:
+            window_ms, ttl_ms = state.namespaces[name].brake.window_ms, state.sessions[each.id].ttl_ms
+            is_near = from_ms - window_ms - ttl_ms <= each.heard_ms <= to_ms + window_ms
+            apart[key] = apart.get(key, True) and not is_near
+    return {key for key, is_apart in apart.items() if is_apart}
 
 
 def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: bool) -> None:

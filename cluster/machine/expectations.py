@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.kinds import HEARTBEAT, TICKET
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine import kinds, obstacles, resources
+from garbagetruck.cluster.machine import kinds, obstacles, overdue, resources
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import LIVE, Resource
 from garbagetruck.cluster.machine.obstacles import Obstacle
@@ -47,6 +47,8 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
     deadline_ms, last = max(ends, key=lambda each: each[0])
     if (of_lease := kinds.of(state, last)) is TICKET:
         kind, event = Wait.TICKET, Wait.TICKET.words
+    elif silence := overdue.silence_of(state, last.session_id):
+        kind, event, deadline_ms = Wait.SILENT, f"the wait for the silent holder {last.holder} ends", silence.until_ms
     elif of_lease is HEARTBEAT:
         kind, event = Wait.LEASE, f"{last.holder} stops renewing its lease"
     else:

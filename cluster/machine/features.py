@@ -42,6 +42,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
         10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
+        11: "waits for silent holders, and for things that are locked or still written",
     }
 )
 """What a level added, for people."""
@@ -225,6 +226,14 @@ class Features:
     """A release can say that the thing's name is gone. A cleanup that then finds nothing raises no alarm."""
     first_due_times = Since(10)
     """A resource that is tried again records when it first fell due: see `lateness`."""
+
+    silence_waits = Since(11)
+    """A session that has had a stream outlives its TTL, unless that stream was closed: see `overdue`.
+
+    A close can be recorded again, and a brake leaves out the holders that went silent at another time.
+    """
+    witnesses = Since(11)
+    """The state records which cleanups wait for a lock, and which must not meet a writer: see `witnesses`."""
 
 
 @lru_cache(maxsize=16)

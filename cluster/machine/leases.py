@@ -31,6 +31,7 @@ from garbagetruck.cluster.machine import (
     sentences,
     stores,
     transitions,
+    witnesses,
 )
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import (
@@ -223,6 +224,8 @@ def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_m
         asked = (operation.namespace, operation.resource, operation.holder, 0, operation.ttl_ms, operation.session_id)
         view = view_ended_lease(state, EndedLease(lease_id, *asked, first_ms, EndReason.RELEASED, operation.labels))
     is_active = view.state is _ACTIVE
+    if is_active and view.session_id in state.overdue.rows:
+        view = replace(view, remaining_ms=_promised_ms(state, state.leases[lease_id]) - state.clock_ms)
     return _granted(state, view, state.resources[operation.namespace, operation.resource] if is_active else None)
 
 
@@ -349,12 +352,17 @@ def _release(
     is_unanswered = isinstance(operation, ReleaseLeases) and operation.unanswered
     if operation.on_behalf:
         is_ticket = state.features.lease_kinds and kinds.of(state, lease) is TICKET
-        relied_until_ms = state.clock_ms if is_ticket else lease_deadline_ms(state, lease) or 0
+        relied_until_ms = state.clock_ms if is_ticket else _promised_ms(state, lease)
         detail = sentences.released_on_behalf(reason, operation.actor, operation.reason)
         why = why if is_unanswered else Why(Cause.REVOKED, operation.actor, operation.reason)
     end(state, lease, reason, why, keep_resource=keep, relied_until_ms=relied_until_ms, detail=detail)
     if is_unanswered:
         comebacks.note_absence(state, lease, reason, state.clock_ms, may_return=True)
+
+
+def _promised_ms(state: State, lease: Lease) -> int:
+    """The deadline on which the holder of an active lease may rely."""
+    return overdue.promised_ms(state, state.sessions[lease.session_id]) if lease.session_id else lease.deadline_ms
 
 
 def end_with_session(state: State, lease: Lease) -> None:
@@ -382,6 +390,8 @@ def end(
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
     kind = lease.kind or kinds.of(state, lease)  # that may ask the resource, which may go with the lease
+    if kind is HEARTBEAT and reason in EXPIRY:
+        witnesses.note_death(state, lease)
     close(state, lease, reason, ended_ms=ended_ms, detail=detail)
     resources.detach(state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource)
     if reason in EXPIRY or relied_until_ms:
@@ -524,9 +534,9 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
         state.note_renewer(session.namespace, session.holder)
     if brakes.listens(state, session.namespace):
         brakes.note_return(state, session.namespace, session.holder)
-    if state.overdue.rows:
-        state.overdue.discard(session.id)
     deadline_ms = state.clock_ms + session.ttl_ms
+    if state.overdue.rows and state.overdue.discard(session.id):  # the timer of a silence wait would be too late
+        state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
     if deadline_ms == session.deadline_ms:
         return session
     renewed = replace(session, deadline_ms=deadline_ms)
@@ -563,7 +573,8 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
     ending = state.leases_by_session.count(session.id)
     if state.features.departures and brakes.listens(state, session.namespace) and not operation.on_behalf:
         brakes.note_return(state, session.namespace, session.holder)
-    end_session(state, session, EndReason.RELEASED, session.deadline_ms if operation.on_behalf else 0, operation.actor)
+    relied_until_ms = overdue.promised_ms(state, session) if operation.on_behalf else 0
+    end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor)
     return SessionClosed(ending)
 
 
@@ -616,6 +627,7 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
     deadline_ms = lease_deadline_ms(state, lease)
     if deadline_ms is None:
         return view_ended_lease(state, end_of(state, lease))
+    waited = state.overdue.rows.get(lease.session_id) if state.features.silence_waits else None
     return LeaseView(
         id=lease.id,
         namespace=lease.namespace,
@@ -630,7 +642,7 @@ def view_lease(state: State, lease: Lease, clock_ms: int) -> LeaseView:
         ended_ms=0,
         labels=lease.labels,
         created_ms=lease.created_ms,
-        renewed_ms=deadline_ms - lease.ttl_ms,
+        renewed_ms=deadline_ms - lease.ttl_ms if waited is None else waited.heard_ms,
         kind=lease.kind or kinds.of(state, lease),
     )
 

@@ -253,6 +253,12 @@ def note_session_end(state: State, session: Session, heard_ms: int) -> None:
         state.lockouts.put(key, Lockout(key, 0, known.refused_ms, known.grant, known.cause))
 
 
+def is_refused(state: State, session: Session) -> bool:
+    """Whether a refusal since its last renewal is on record, so that its expiry would place holds."""
+    key = session_key(session.id)
+    return bool(_refused_since(state, key, 0) or _mark_of_many(state, session, key, state.heard_ms(session)))
+
+
 def _mark_of_many(state: State, about: Lease | Session, key: str, since_ms: int) -> Lockout | None:
     """A mark since `since_ms` on its holder, on a prefix of that, or on all who connect as it did."""
     namespace, holder, own = about.namespace, about.holder, state.lockouts.get(key)

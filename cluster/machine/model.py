@@ -291,7 +291,7 @@ class Session(Record, frozen=True):
 
 
 class Overdue(Record, frozen=True):
-    """A session that only its stream keeps alive. Feature level 10."""
+    """A session that only its stream or the silence wait keeps alive. Feature level 10."""
 
     id: str
     namespace: str
@@ -322,6 +322,8 @@ class Arrival(Record, frozen=True):
 class Losses(Record, frozen=True):
     """What the brakes remember of a namespace's missing holders, or without a name of the fleet's. Feature level 10."""
 
+    FIELDS_ALWAYS: ClassVar[int] = 7
+
     scope: str
     silent_ms: int = 0
     """When a holder last went missing without having exited; 0: never."""
@@ -335,6 +337,9 @@ class Losses(Record, frozen=True):
     """When it last ended because of them; 0: never."""
     had_stream: bool = False
     """A silent holder lost a lease although a close of its stream would have shown an exit. Only alerts read it."""
+    lost_from_ms: int = 0
+    lost_to_ms: int = 0
+    """The holders that lost leases within the brake's window went silent between these times. Feature level 11."""
 
 
 class EndedSession(Record, frozen=True):
@@ -510,6 +515,8 @@ class Resource(Record, frozen=True):
     """What `due_ms` was before a retry moved it. Feature level 10. Read it through `State.first_due_ms`."""
     drawn_in: int = 0
     """The incarnation in which its name was drawn, if that began with a recent restore. Feature level 10."""
+    quiet_ms: int = 0
+    """Its holder has died, so it goes only once it has not changed for this long. Feature level 11."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -672,6 +679,8 @@ class HandlerAnswer(Record, frozen=True):
     take effect, so the resource cannot be leased.
     """
 
+    FIELDS_ALWAYS: ClassVar[int] = 6
+
     namespace: str
     name: str
     kind: AnswerKind
@@ -680,6 +689,8 @@ class HandlerAnswer(Record, frozen=True):
     """When the current run of answers of this kind began."""
     begun: bool = False
     """Whether this answer, or one before it, said that something was removed or will be."""
+    is_locked: bool = False
+    """The reason is the lock of an open block. Feature level 11."""
 
 
 RECENT_MAX = 50
@@ -797,6 +808,8 @@ class Namespace(Record, frozen=True):
     """After a brake is released, holders have until then to adopt their orphans."""
     brake_wait_ms_max: int = 86_400_000
     """How long a brake waits for missing holders. Feature level 7."""
+    silence_wait_ms: int = 3_600_000
+    """How long a silent session outlives its TTL. It has no effect before feature level 11."""
 
 
 class MemberRole(StrEnum):

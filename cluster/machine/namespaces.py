@@ -4,7 +4,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, keeps, membership, quarantine, resources, sentences, sweep
+from garbagetruck.cluster.machine import brakes, keeps, membership, overdue, quarantine, resources, sentences, sweep
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -74,6 +74,8 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     )
     if changed.cleanup.grace_ms_min != namespace.cleanup.grace_ms_min and state.features.retiming:
         resources.retime(state, Retiming(changed.name))
+    if changed.silence_wait_ms < namespace.silence_wait_ms:
+        overdue.reconsider(state, (each.id for each in state.overdue.values() if each.namespace == changed.name))
     if changed.brake_engaged and not changed.brake.enabled:
         brakes.release(state, changed.name, sentences.brake_disabled(operation.actor))
     return Acknowledged(changed.revision)
@@ -140,6 +142,8 @@ def _with_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     """The namespace at its next revision, with the given settings applied."""
     if operation.brake_wait_ms_max is not None:
         namespace = replace(namespace, brake_wait_ms_max=operation.brake_wait_ms_max)
+    if operation.silence_wait_ms is not None:
+        namespace = replace(namespace, silence_wait_ms=operation.silence_wait_ms)
     return replace(
         namespace,
         revision=namespace.revision + 1,

@@ -20,7 +20,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine import brakes, keeps, kinds, quarantine, resources, sentences
+from garbagetruck.cluster.machine import brakes, keeps, kinds, overdue, quarantine, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -39,6 +39,7 @@ from garbagetruck.cluster.machine.operations import ClaimCleanup
 from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
+OVERRULE = "cleanup now"
 _RETIMING = "the namespace's new minimum grace is still being applied"
 _UNSWEPT = "expiries are still being swept, and may engage a brake that holds it"
 
@@ -251,7 +252,10 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
         yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
-            yield _leased(state, [state.leases[each] for each in resource.leases])
+            leases = [state.leases[each] for each in resource.leases]
+            yield _leased(state, leases)
+            silences = filter(None, (overdue.silence_of(state, each.session_id) for each in leases))
+            yield from (_silent(state, each) for each in dict.fromkeys(silences))
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
             why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
@@ -286,6 +290,13 @@ def _leased(state: State, leases: list[Lease]) -> Obstacle:
     return Obstacle(Wait.LEASE, f"it is protected by {'; and by '.join(parts)}", last_ms)
 
 
+def _silent(state: State, silence: overdue.Silence) -> Obstacle:
+    close = f"session close {silence.session_ids[0]}"
+    why = f"{silence.holder} has been silent for {format_remaining(state.clock_ms - silence.heard_ms)}"
+    text = f"{why}, and may be stopped or cut off; if it is dead, `{close}` ends the wait"
+    return Obstacle(Wait.SILENT, text, silence.until_ms, (close,))
+
+
 def _waiting(state: State, resource: Resource) -> Obstacle:
     """Why the next attempt has to wait."""
     answer = state.answers.get(resource.key)
@@ -293,5 +304,7 @@ def _waiting(state: State, resource: Resource) -> Obstacle:
         return Obstacle(
             Wait.BACKOFF, f"its last attempt failed, the next one waits: {resource.last_error}", resource.due_ms
         )
+    if answer.is_locked:
+        return Obstacle(Wait.NOT_YET, f"{answer.because}; `{OVERRULE}` deletes it anyway", resource.due_ms, (OVERRULE,))
     detail = "accepted, and not done yet" if answer.kind is AnswerKind.ACCEPTED else "the backend asked to wait"
     return Obstacle(Wait(answer.kind), f"{detail}: {answer.because}", resource.due_ms)

@@ -395,6 +395,7 @@ class PostponeCleanup(Entry, frozen=True):
     because: str
     again_in_ms: int = 0
     """The delay that the backend asks for; 0: none. Capped at `AGAIN_MS_MAX`."""
+    is_locked: bool = False
 
 
 class KeepCleanup(Entry, frozen=True):
@@ -521,6 +522,8 @@ class SetNamespace(Entry, frozen=True):
     """The settings to apply, such as `limits.leases_max`; the others are ignored. None: all of them."""
     brake_wait_ms_max: int | None = None
     """None: it stays as it is."""
+    silence_wait_ms: int | None = None
+    """Likewise."""
 
 
 class BoundStories(OnCluster, frozen=True):

@@ -1,21 +1,34 @@
-"""Sessions whose heartbeats are overdue, and which a node renews because their holder's stream is open (I15).
+"""Sessions whose heartbeats are overdue, and which live on because their holder has not shown an exit (I15, I18).
 
-A native call can stop a program's heartbeats, while gRPC still answers pings. But a proxy can also keep the stream of a
-dead program open. So such a renewal postpones the expiry, for an hour at most, and has no other effect of a heartbeat:
+A program may be stopped, be cut off, or be in a native call that stops its heartbeats. Two things postpone the expiry:
+
+- While its stream is open, a node renews it. A proxy can keep the stream of a dead program open, so that ends after an
+  hour.
+- A session that has had a stream can show its exit, by that stream's close. Until it does, it outlives its TTL by its
+  namespace's silence wait.
+
+Neither has any other effect of a heartbeat:
 
 - The brakes count the holder as silent. Otherwise a few streams that outlast a network cut would keep them off.
 - It clears no refusal: see `lockouts`.
+- Its holder is promised nothing, so an operator can end the wait at once.
 
-Only a session with leases is renewed. It is overdue until its holder renews it, or until it ends.
+Only a session with leases is postponed. It is overdue until its holder renews it, or until it ends.
 """
+
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes
-from garbagetruck.cluster.machine.model import Overdue, Session
+from garbagetruck.cluster.machine import brakes, departures, lockouts
+from garbagetruck.cluster.machine.indexes import TimerKind
+from garbagetruck.cluster.machine.model import HolderKey, Overdue, Session
 from garbagetruck.cluster.machine.state import State
 
 POSTPONED_MS_MAX = 3_600_000
+
+# -- Renewals by a stream ----------------------------------------------------------------------------------------------
 
 
 def due_in_ms(state: State, session: Session, clock_ms: int) -> int:
@@ -32,9 +45,9 @@ def renew(state: State, session: Session) -> int:
     """Renew the session if that is due: a heartbeat may have overtaken this renewal. Return the time left."""
     if due_in_ms(state, session, state.clock_ms) > 0:
         return max(0, session.deadline_ms - state.clock_ms)
-    if session.id not in state.overdue:
-        state.overdue.put(session.id, Overdue(session.id, session.namespace, session.holder, state.heard_ms(session)))
-        brakes.note_silence(state, session)
+    if _note(state, session):
+        brakes.judge(state, session.namespace)
+        brakes.judge_fleet(state, alarmed=True)
     deadline_ms = min(state.clock_ms + session.ttl_ms, _latest_deadline_ms(state, session))
     state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
     return max(0, deadline_ms - state.clock_ms)
@@ -42,3 +55,92 @@ def renew(state: State, session: Session) -> int:
 
 def _latest_deadline_ms(state: State, session: Session) -> int:
     return state.heard_ms(session) + session.ttl_ms + POSTPONED_MS_MAX
+
+
+def _note(state: State, session: Session) -> bool:
+    """Record that the session is overdue. Return whether that is news, which the brakes have yet to judge."""
+    if session.id in state.overdue:
+        return False
+    state.overdue.put(session.id, Overdue(session.id, session.namespace, session.holder, state.heard_ms(session)))
+    brakes.note_silence(state, session)
+    return True
+
+
+# -- The silence wait --------------------------------------------------------------------------------------------------
+
+
+def outlives(state: State, session: Session) -> bool:
+    """Call it in place of an expiry. If the session is waited for, its deadline becomes the end of that wait."""
+    if (deadline_ms := _waited_until_ms(state, session)) < state.clock_ms:
+        return False
+    _note(state, session)
+    _move(state, session, deadline_ms)
+    return True
+
+
+def _waited_until_ms(state: State, session: Session) -> int:
+    """0: it is not waited for. The things of a refused holder get a hold instead, which alerts an operator at once."""
+    if not (state.features.silence_waits and session.id in state.streams and session.id in state.leases_by_session):
+        return 0
+    if departures.is_closed(state, session) or lockouts.is_refused(state, session):
+        return 0
+    return state.heard_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
+
+
+def reconsider(state: State, session_ids: Iterable[str]) -> None:
+    """Bring back the deadlines of these overdue sessions to one TTL, after which the sweep decides anew."""
+    for session in map(state.sessions.rows.__getitem__, session_ids):
+        _move(state, session, min(session.deadline_ms, state.clock_ms + session.ttl_ms))
+
+
+def _move(state: State, session: Session, deadline_ms: int) -> None:
+    state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
+    state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
+
+
+def promised_ms(state: State, session: Session) -> int:
+    """The deadline on which its holder may rely. It is not in the past."""
+    if state.features.silence_waits and session.id in state.overdue.rows:
+        return max(state.clock_ms, state.heard_ms(session) + session.ttl_ms)
+    return session.deadline_ms
+
+
+# -- Who is waited for -------------------------------------------------------------------------------------------------
+
+
+class Silence(NamedTuple):
+    """Overdue sessions of one holder whose own TTL has passed."""
+
+    namespace: str
+    holder: str
+    heard_ms: int
+    until_ms: int
+    session_ids: tuple[str, ...]
+
+
+def silence_of(state: State, session_id: str) -> Silence | None:
+    """None unless the session has leases, and would have expired by now if it were not postponed."""
+    if session_id not in state.overdue.rows or session_id not in state.leases_by_session:
+        return None
+    session = state.sessions[session_id]
+    heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
+    if not heard_ms + session.ttl_ms < state.clock_ms <= until_ms:
+        return None
+    return Silence(session.namespace, session.holder, heard_ms, max(until_ms, session.deadline_ms), (session_id,))
+
+
+def silences(state: State) -> list[Silence]:
+    """One for each holder, the earliest first. It reads every overdue session."""
+    found: dict[HolderKey, list[Silence]] = {}
+    for each in filter(None, (silence_of(state, session_id) for session_id in state.overdue)):
+        found.setdefault((each.namespace, each.holder), []).append(each)
+    merged = (
+        Silence(
+            *key,
+            max(each.heard_ms for each in some),
+            max(each.until_ms for each in some),
+            tuple(sorted(each.session_ids[0] for each in some)),
+        )
+        for key, some in found.items()
+    )
+    return sorted(merged, key=lambda each: (each.heard_ms, each))

@@ -29,6 +29,7 @@ from garbagetruck.cluster.machine import (
     quarantine,
     sweep,
     target_keeps,
+    witnesses,
 )
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.indexes import Queue
@@ -428,8 +429,25 @@ class Queries:
         return brakes.count_missing(self._state, namespace)
 
     def cut_off_holders(self) -> dict[str, int]:
-        """See `brakes.count_cut_off`. The fleet's brake has the empty name, and may count the same holders again."""
-        return brakes.count_cut_off(self._state)
+        """See `brakes.count_cut_off`, which comes first, and `silent_together`."""
+        return self.silent_together(self.silences()) | brakes.count_cut_off(self._state)
+
+    def silences(self) -> list[overdue.Silence]:
+        """The silent holders that are waited for, the earliest first."""
+        return overdue.silences(self._state)
+
+    def silent_together(self, silences: Iterable[overdue.Silence]) -> dict[str, int]:
+        """See `brakes.count_silent_together`. The fleet has the empty name, and may count the same holders again."""
+        silent = (((each.namespace, each.holder), each.heard_ms) for each in silences)
+        return brakes.count_silent_together(self._state, silent)
+
+    def locked(self) -> list[Resource]:
+        """See `witnesses.locked`."""
+        return witnesses.locked(self._state)
+
+    def quiet_ms(self, resource: Resource) -> int | None:
+        """See `witnesses.quiet_ms`."""
+        return witnesses.quiet_ms(self._state, resource)
 
     def fleet_brake_holds(self, namespace: Namespace) -> bool:
         return brakes.fleet_holds(self._state, namespace)
@@ -539,6 +557,7 @@ class Queries:
             sample = [view_lease(state, state.leases[each], clock_ms) for each in ids]
             silent_ms = max(0, clock_ms - max(map(heard_ms, sample)))
             is_silent = any(each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample)
+            is_silent = is_silent or any(overdue.silence_of(state, each.session_id) for each in sample)
             return HolderView(name, count, silent_ms, min(each.remaining_ms for each in sample), is_silent)
 
         def heard_ms(lease: LeaseView) -> int:

@@ -22,7 +22,7 @@ from isal import isal_zlib
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cluster.machine import cleanups, kinds, migrations, quarantine, sentences, snapshot
+from garbagetruck.cluster.machine import cleanups, kinds, migrations, overdue, quarantine, sentences, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Machine
@@ -89,7 +89,8 @@ def _claimed(state: State) -> list[Resource]:
 
 
 def _prolong(state: State) -> None:
-    """Restart all TTLs. Deadlines only get later, so the old timers fire early and find the new ones."""
+    """Restart all TTLs. The old timers fire early and find the new deadlines, except those of silent sessions."""
+    overdue.reconsider(state, state.overdue)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
     _restart_ttls(state.leases, [each.id for each in state.leases.values() if not each.session_id], state.clock_ms)
 

@@ -162,6 +162,7 @@ class AnswerTable(Table[ResourceKey, HandlerAnswer]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, HandlerAnswer, _resource_key)
         self._since: dict[tuple[AnswerKind, int], int] = {}
+        self.locked: set[ResourceKey] = set()
 
     def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
         """How many there are of a kind; with `before_ms` only those that began before that hour."""
@@ -183,6 +184,8 @@ class AnswerTable(Table[ResourceKey, HandlerAnswer]):
         return record
 
     def _tally(self, record: HandlerAnswer, change: int) -> None:
+        if record.is_locked:
+            self.locked ^= {_resource_key(record)}
         of = (record.kind, record.since_ms // HOUR_MS)
         number = self._since.get(of, 0) + change
         if number:

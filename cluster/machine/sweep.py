@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, cleanups, endings, keeps, leases, resources, sentences
+from garbagetruck.cluster.machine import brakes, cleanups, endings, keeps, leases, overdue, resources, sentences
 from garbagetruck.cluster.machine.indexes import Lane, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
@@ -89,6 +89,8 @@ def _sweep_lane(state: State, lane: Lane, budget: int, touched: set[str]) -> tup
             lease = state.leases.rows[key]
             touched.add(lease.namespace)
             leases.end(state, lease, _EXPIRED, endings.EXPIRED)
+        elif overdue.outlives(state, state.sessions[key]):
+            touched.add(state.sessions[key].namespace)
         else:
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
             budget = _drain_sessions(state, namespace, budget, touched)

@@ -46,6 +46,7 @@ Cause = Literal[
     "mark_expired",
     "mark_renewed",
     "mark_moved",
+    "mark_quiet",
     "change_holds",
     "end_grace",
     "retime",
@@ -80,6 +81,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_expired": LIVE,
         "mark_renewed": LIVE,
         "mark_moved": LIVE,
+        "mark_quiet": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
     },
@@ -197,6 +199,7 @@ def acquire(
         cleanup=cleanups[0] if cleanups else resource.cleanup,
         steps=_steps(cleanups) if cleanups else resource.steps,
         moved_away=False,
+        quiet_ms=0,
         grace_ms=max(resource.grace_ms, grace_ms),
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,
@@ -254,6 +257,11 @@ def mark_expired(state: State, resource: Resource, holder: str) -> None:
 def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
     """Record that this lease is no timer, at a level without kinds. The revision stays."""
     return _move(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
+
+
+def mark_quiet(state: State, resource: Resource, quiet_ms: int) -> None:
+    """Record for how long its thing must have been left alone. The revision stays."""
+    _move(state, "mark_quiet", resource, replace(resource, quiet_ms=max(resource.quiet_ms, quiet_ms)), revisions=0)
 
 
 def mark_moved(state: State, resource: Resource) -> None:

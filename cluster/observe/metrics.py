@@ -150,7 +150,7 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     cut_off = machine.cut_off_holders()
     yield _gauge(
         "holders_cut_off",
-        "Silent holders that a brake waits for, and that no deployment or scale-in explains.",
+        "Holders that went silent in great numbers, which no deployment or scale-in explains.",
         max(cut_off.pop("", 0), sum(cut_off.values())),
     )
     yield _gauge("breakers_open", "Handlers whose breaker is open.", len(machine.breakers()))

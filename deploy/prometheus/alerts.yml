@@ -151,8 +151,8 @@ groups:
         annotations:
           summary: "{{ $value }} holders of {{ $labels.job }} went silent without exiting, and may be cut off"
           description: >-
-            A brake keeps what they held, up to its limit. Mend their network. If they are gone for good, release the
-            brake (docs/operations/brakes.md).
+            The silence wait and then a brake keep what they held, up to their limits. Mend their network. If they are
+            gone for good, `garbagetruck status` says how to go on (docs/operations/brakes.md).
       - alert: GarbageTruckBrakeEngaged
         expr: max by (job) (garbagetruck_brakes_engaged + garbagetruck_fleet_brake_engaged) > 0
         for: 5m

@@ -19,6 +19,7 @@ class Wait(StrEnum):
         return wait
 
     LEASE = "lease", EndedBy.HOLDER, "stays while in use"
+    SILENT = "silent", EndedBy.HOLDER, "waits for a silent holder"
     TIMER = "timer", EndedBy.HOLDER, "its timer ends"
     TICKET = "ticket", EndedBy.HOLDER, "its ticket ends"
     RELEASED = "released", EndedBy.HOLDER
@@ -52,7 +53,7 @@ def ended_by(*causes: EndedBy) -> frozenset[Wait]:
     return frozenset(each for each in Wait if each.ended_by in causes)
 
 
-PASSING = frozenset({Wait.LEASE, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
+PASSING = frozenset({Wait.LEASE, Wait.SILENT, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
 """These move no expected end: another reason covers them, they take no time, or the cleanup takes effect anyway."""
 PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
 """Nothing is meant to be deleted."""

@@ -33,6 +33,7 @@ from garbagetruck.cluster.handlers.interface import (
     SizedIdentity,
     Verdict,
 )
+from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
 from garbagetruck.v1 import worker_pb2
 
@@ -106,6 +107,8 @@ class Assignment(StandIn):
             return NOT_OBSERVED
         task = self._task(worker_pb2.TASK_KIND_OBSERVE, parameters)
         task.message.timeout_ms = int(self._observe_timeout_s * WORKER_SHARE * 1_000)
+        if isinstance(parameters, Doubted):
+            task.message.quiet_ms = parameters.quiet_ms
         time_s = self._observe_timeout_s * LEADER_SHARE
         answer = await self._ask(task, time_s, time_s)
         assert answer is not None, "observing is never begun"
@@ -113,6 +116,8 @@ class Assignment(StandIn):
             case worker_pb2.TASK_OUTCOME_OBSERVED:
                 is_sized = answer.HasField("size_bytes") and 0 <= answer.size_bytes <= BYTES_MAX
                 return SizedIdentity(answer.identity, answer.size_bytes) if is_sized else answer.identity
+            case worker_pb2.TASK_OUTCOME_NOT_YET if answer.is_locked:
+                raise Locked
             case worker_pb2.TASK_OUTCOME_NOT_YET:
                 raise NotYet(self._reason(answer), again_in_s=_again_in_s(answer))
             case _:

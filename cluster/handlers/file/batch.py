@@ -19,6 +19,7 @@ import socket
 import time
 from typing import Self
 
+from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable
 from garbagetruck.cluster.handlers.file.trash import TRASH, Trash, opened_trash
 from garbagetruck.cluster.handlers.file.walk import Folders, look
@@ -40,6 +41,7 @@ class Batch:
         self._hold_ends_s = 0.0
         self._descriptors: list[int] = []
         self._sockets: tuple[socket.socket, ...] = ()
+        self._id_file: int | None = None
         self._has_trash: bool | None = None
         self._trash: Trash | None = None
 
@@ -47,7 +49,16 @@ class Batch:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self._id_file is not None:
+            os.close(self._id_file)
         self.forget()
+
+    def id_file(self, name: str) -> int | None:
+        """The root's id file, open for reading; None if it cannot be opened."""
+        if self._id_file is None:
+            with contextlib.suppress(OSError):
+                self._id_file = open_plain(name, os.O_RDONLY, dir_fd=self.folders.root())
+        return self._id_file
 
     def opened(self, parents: list[bytes]) -> int | None:
         """As `Folders.opened`."""

@@ -47,6 +47,7 @@ from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine, problem_with
 from garbagetruck.cluster.handlers.file.trash import TRASH
+from garbagetruck.cluster.handlers.file.uses import require_unused
 from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
@@ -59,6 +60,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_duration_ms, read_options
+from garbagetruck.cluster.handlers.witnesses import Doubted
 
 ROOTS_MAX = 64
 TRASH_MS_MIN = 1_000
@@ -241,7 +243,7 @@ class FileHandler(BatchHandler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        return await self._at_current_place(parameters, self._observe)
+        return await self._at_current_place(parameters, partial(self._observe, parameters))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
@@ -261,7 +263,7 @@ class FileHandler(BatchHandler):
                 for position, each in enumerate(parameters):
                     try:
                         place = locate(each, self._roots)
-                        self._observations_of(place.root).add(self._looking_at(place), inbox, position)
+                        self._observations_of(place.root).add(self._looking_at(each, place), inbox, position)
                     except (InvalidParametersError, RootChangedError):
                         start(position, partial(self.observe, each))
                 while inbox.expected:
@@ -324,17 +326,20 @@ class FileHandler(BatchHandler):
                 raise
             raise WrongStore(str(error)) from error
 
-    def _observe(self, place: Place) -> Awaitable[str]:
-        return self._observations_of(place.root)(self._looking_at(place))
+    def _observe(self, parameters: Mapping[str, str], place: Place) -> Awaitable[str]:
+        return self._observations_of(place.root)(self._looking_at(parameters, place))
 
-    def _looking_at(self, place: Place) -> Callable[[Batch], str]:
+    def _looking_at(self, parameters: Mapping[str, str], place: Place) -> Callable[[Batch], str]:
         device, _ = self._identity(place.root.name)
 
         def look(batch: Batch) -> str:
             try:
-                return observe(place, batch.folders, device, directories=self._options.directories)
+                found = observe(place, batch.folders, device, directories=self._options.directories)
+                if isinstance(parameters, Doubted):
+                    require_unused(batch, place, device, self._markers.ID_NAME, parameters.quiet_ms)
             except OSError as error:
                 raise ObservationError(f"{place.target}: {error}", of_target=is_of_target(error, place)) from error
+            return found
 
         return look
 

@@ -73,6 +73,8 @@ class Markers:
     an id says that an operator has vouched for the folder, so it gets the id that this node last saw at its path.
     """
 
+    ID_NAME = ID_FILE
+
     def __init__(self, data_dir: Path | None = None, *, joined: bool = False, cluster_id: str = "") -> None:
         """Without `data_dir` it remembers until the process ends. `joined`: other nodes had the roots first."""
         self.cluster_id = cluster_id

@@ -57,13 +57,20 @@ def bytes_within(folder: str, goes_on: Callable[[], bool] = lambda: True) -> int
 
 def sizes_within(folder: str) -> Iterator[Size]:
     """One size for each thing below a folder, whose path has no links. Raises `OSError`."""
-    folders, names = [folder], Counter[int]()
+    names = Counter[int]()
+    for status in statuses_within(folder):
+        if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
+            names[status.st_ino] += 1
+        yield size_of(status, names.get(status.st_ino, 1))
+
+
+def statuses_within(folder: str) -> Iterator[os.stat_result]:
+    """As `sizes_within`."""
+    folders = [folder]
     while folders:
         with pinned(folder := folders.pop()) as held, os.scandir(held) as entries:
             for entry in entries:
                 status = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(status.st_mode):
                     folders.append(f"{folder}/{entry.name}")
-                elif status.st_nlink > 1:
-                    names[status.st_ino] += 1
-                yield size_of(status, names.get(status.st_ino, 1))
+                yield status

@@ -46,6 +46,8 @@ RIVALRIES_MAX = 10
 class HostRoot(Markers):
     """Methods block, run on any thread, and raise `HostError`. `open` is called first."""
 
+    ID_NAME = HOST_FILE
+
     def __init__(self, real: str, handler: str) -> None:
         """`real` has no symbolic links."""
         super().__init__()

@@ -30,6 +30,10 @@ BRAKED = "What they used is safe for now. If they are cut off, mend their networ
 NOTICES = {
     Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
+    Wait.SILENT: (
+        "Holders have gone silent",
+        "What they use is safe for now. They may be stopped or cut off. End the wait only if they are dead.",
+    ),
     Wait.RESTORED: ("The cluster was restored", "What waits is safe. Let your programs lease again what they use."),
     Wait.PAUSED: (
         "Cleanups are paused",

@@ -142,6 +142,7 @@ class CleanupSettings(_message.Message):
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     RETRY_DELAY_MS_MIN_FIELD_NUMBER: _builtins.int
     RETRY_DELAY_MS_MAX_FIELD_NUMBER: _builtins.int
+    SILENCE_WAIT_MS_FIELD_NUMBER: _builtins.int
     grace_ms_min: _builtins.int
     """The least time that a resource is left alone after its last lease, in milliseconds, 0 to 31,536,000,000 (a year).
     Default 2,000.
@@ -158,6 +159,10 @@ class CleanupSettings(_message.Message):
     """The longest delay between attempts, in milliseconds, 10 to 604,800,000 (a week), not less than `retry_delay_ms_min`.
     Default 300,000.
     """
+    silence_wait_ms: _builtins.int
+    """How long a session that has had a stream outlives its TTL, unless that stream's close has shown an exit. In
+    milliseconds, 0 to 31,536,000,000 (a year). Default 3,600,000 (an hour). Needs version 0.6 on every node.
+    """
     def __init__(
         self,
         *,
@@ -165,10 +170,11 @@ class CleanupSettings(_message.Message):
         attempts_max: _builtins.int | None = ...,
         retry_delay_ms_min: _builtins.int | None = ...,
         retry_delay_ms_max: _builtins.int | None = ...,
+        silence_wait_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "_silence_wait_ms", b"_silence_wait_ms", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min", "silence_wait_ms", b"silence_wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "_silence_wait_ms", b"_silence_wait_ms", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min", "silence_wait_ms", b"silence_wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempts_max: _TypeAlias = _typing.Literal["attempts_max"]  # noqa: Y015
     _WhichOneofArgType__attempts_max: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max"]  # noqa: Y015
@@ -178,6 +184,8 @@ class CleanupSettings(_message.Message):
     _WhichOneofArgType__retry_delay_ms_max: _TypeAlias = _typing.Literal["_retry_delay_ms_max", b"_retry_delay_ms_max"]  # noqa: Y015
     _WhichOneofReturnType__retry_delay_ms_min: _TypeAlias = _typing.Literal["retry_delay_ms_min"]  # noqa: Y015
     _WhichOneofArgType__retry_delay_ms_min: _TypeAlias = _typing.Literal["_retry_delay_ms_min", b"_retry_delay_ms_min"]  # noqa: Y015
+    _WhichOneofReturnType__silence_wait_ms: _TypeAlias = _typing.Literal["silence_wait_ms"]  # noqa: Y015
+    _WhichOneofArgType__silence_wait_ms: _TypeAlias = _typing.Literal["_silence_wait_ms", b"_silence_wait_ms"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__attempts_max) -> _WhichOneofReturnType__attempts_max | None: ...
     @_typing.overload
@@ -186,6 +194,8 @@ class CleanupSettings(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retry_delay_ms_max) -> _WhichOneofReturnType__retry_delay_ms_max | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retry_delay_ms_min) -> _WhichOneofReturnType__retry_delay_ms_min | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__silence_wait_ms) -> _WhichOneofReturnType__silence_wait_ms | None: ...
 
 Global___CleanupSettings: _TypeAlias = CleanupSettings  # noqa: Y015
 

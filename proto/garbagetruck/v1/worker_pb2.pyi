@@ -212,6 +212,7 @@ class Task(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ERASE_FIELD_NUMBER: _builtins.int
     WITHIN_KEPT_FIELD_NUMBER: _builtins.int
+    QUIET_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
@@ -242,6 +243,10 @@ class Task(_message.Message):
     """CLEAN: an operator ran `cleanup now`. A worker that has a trash must bypass it."""
     within_kept: _builtins.str
     """CLEAN: the path of the nearest kept target that contains this one, if any. It must stay, even if it is left empty."""
+    quiet_ms: _builtins.int
+    """OBSERVE: a worker that can see a use of the target should answer NOT_YET while it is locked, or has changed within
+    so many milliseconds. Absent if an operator has ordered the cleanup.
+    """
     def __init__(
         self,
         *,
@@ -259,12 +264,15 @@ class Task(_message.Message):
         cluster_id: _builtins.str = ...,
         erase: _builtins.bool = ...,
         within_kept: _builtins.str = ...,
+        quiet_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "quiet_ms", b"quiet_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__quiet_ms: _TypeAlias = _typing.Literal["quiet_ms"]  # noqa: Y015
+    _WhichOneofArgType__quiet_ms: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__quiet_ms) -> _WhichOneofReturnType__quiet_ms | None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
 
@@ -345,6 +353,7 @@ class TaskAnswer(_message.Message):
     DURATION_US_FIELD_NUMBER: _builtins.int
     REMOVED_BYTES_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IS_LOCKED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task's id."""
     outcome: Global___TaskOutcome.ValueType
@@ -373,6 +382,8 @@ class TaskAnswer(_message.Message):
     """
     size_bytes: _builtins.int
     """With OBSERVED: the size of the whole target, likewise. It counts if the answer to the deletion is lost."""
+    is_locked: _builtins.bool
+    """With NOT_YET, in place of a reason and a delay: a process has the lock of an open block."""
     def __init__(
         self,
         *,
@@ -387,10 +398,11 @@ class TaskAnswer(_message.Message):
         duration_us: _builtins.int = ...,
         removed_bytes: _builtins.int | None = ...,
         size_bytes: _builtins.int | None = ...,
+        is_locked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "removed_bytes", b"removed_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "duration_us", b"duration_us", "identity", b"identity", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "removed_bytes", b"removed_bytes", "retry_after_ms", b"retry_after_ms", "size_bytes", b"size_bytes", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "duration_us", b"duration_us", "identity", b"identity", "is_locked", b"is_locked", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "removed_bytes", b"removed_bytes", "retry_after_ms", b"retry_after_ms", "size_bytes", b"size_bytes", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__removed_bytes: _TypeAlias = _typing.Literal["removed_bytes"]  # noqa: Y015
     _WhichOneofArgType__removed_bytes: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes"]  # noqa: Y015

@@ -66,6 +66,10 @@ class MachineLedger(Ledger):
         return self.driver.machine.readable
 
     @override
+    def quiet_ms(self, resource: Resource) -> int | None:
+        return self.driver.machine.quiet_ms(resource)
+
+    @override
     def is_kept(self, target: str) -> bool:
         return self.driver.machine.is_kept(target)
 

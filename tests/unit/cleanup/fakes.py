@@ -165,6 +165,10 @@ class FakeLedger(Ledger):
         return Features(Features.embargoes.level - (not self.reads_embargoes))
 
     @override
+    def quiet_ms(self, resource: Resource) -> int | None:
+        return None
+
+    @override
     def is_kept(self, target: str) -> bool:
         return False
 

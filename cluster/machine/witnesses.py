@@ -1,0 +1,40 @@
+"""When a handler asks its store whether a thing is still in use, although no lease says so (I18).
+
+The kernel knows the lock of an open block, and a file system knows when a thing last changed. Either can only put a
+cleanup off, and neither is asked once an operator has ordered it.
+"""
+
+from garbagetruck.base.roots import DRAWN_NAME
+from garbagetruck.cluster.machine import transitions
+from garbagetruck.cluster.machine.model import Cause, Lease, Resource
+from garbagetruck.cluster.machine.state import State
+
+QUIET_MS_MAX = 10_000
+"""A shorter TTL replaces it, so that the things of an ordinary crash are not cleaned later."""
+LOCKED_MS_MAX = 600_000
+"""An operator hears of a lock that outlasts its lease by more."""
+
+
+def note_death(state: State, lease: Lease) -> None:
+    """Call it just before a heartbeat lease expires. A child of its holder may go on writing."""
+    if state.features.witnesses and DRAWN_NAME.search(lease.resource):
+        transitions.mark_quiet(state, state.resources[lease.namespace, lease.resource], min(lease.ttl_ms, QUIET_MS_MAX))
+
+
+def quiet_ms(state: State, resource: Resource) -> int | None:
+    """For how long a due thing must not have changed. 0: only its lock counts. None: nothing is asked."""
+    why = resource.why
+    is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""  # an exiting holder names nobody
+    if resource.grace_ended or is_revoked or not resource.is_intact:
+        return None
+    if not resource.quiet_ms:
+        return 0
+    ends_ms = state.first_due_ms(resource) + state.namespaces[resource.namespace].silence_wait_ms
+    return resource.quiet_ms if state.clock_ms < ends_ms else 0
+
+
+def locked(state: State) -> list[Resource]:
+    """The orphans whose lock has outlasted their last lease by more than `LOCKED_MS_MAX`, the oldest first."""
+    found = (state.resources[key] for key in state.answers.locked)
+    late = (each for each in found if each.orphaned_ms + LOCKED_MS_MAX < state.clock_ms)
+    return sorted(late, key=lambda each: (each.orphaned_ms, each.key))

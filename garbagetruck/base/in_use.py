@@ -1,0 +1,93 @@
+"""The lock of an open block, by which the kernel tells a handler that a thing is in use (I18).
+
+FORMAT. A lock is a shared lock on one byte of the root's id file: a hash of the path, and a random slot. So it takes no
+room and no right beyond reading, and no two blocks share one. It belongs to the open file, and so outlives `exec`, and
+a parent that has forked.
+
+It can only delay a cleanup. Where it cannot be taken or seen, the lease decides alone. All of this blocks.
+"""
+
+import hashlib
+import os
+import struct
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+
+from garbagetruck.base.mounts import views
+from garbagetruck.base.platforms import IS_LINUX, fcntl
+
+SLOTS = 1 << 22
+"""With 40 bits of the hash, an offset has 62 bits."""
+_FLOCK = struct.Struct("hhqqi4x")
+
+
+@lru_cache(maxsize=64)
+def is_local(folder: str, _device: int) -> bool:
+    """Whether locks count there. NFS hides them under delegations, drops them in a cut, or keeps a dead host's.
+
+    The answer is remembered for as long as the folder has that device.
+    """
+    return IS_LINUX and any(mount._replace(folder="/").is_whole for _, mount in views(Path(folder).resolve())[:1])
+
+
+def is_locked(id_file: int, path: str) -> bool:
+    """Whether any process has a lock for this path, which is relative to the root of that open id file."""
+    with suppress(OSError):
+        return _control(id_file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, path, 0, SLOTS) != fcntl.F_UNLCK
+    return False
+
+
+def _control(id_file: int, command: int, kind: int, path: str, slot: int, length: int) -> int:
+    start = int.from_bytes(hashlib.blake2b(os.fsencode(path), digest_size=5).digest()) * SLOTS + slot
+    return int(_FLOCK.unpack(fcntl.fcntl(id_file, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0)))[0])
+
+
+class _IdFile:
+    """The open blocks of a root share one descriptor, which is closed with the last of them."""
+
+    def __init__(self, name: str) -> None:
+        self.descriptor, self.pid = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.getpid()
+        os.set_inheritable(self.descriptor, True)
+        weakref.finalize(self, _close, self.descriptor, self.pid).atexit = False
+
+
+def _close(descriptor: int, pid: int) -> None:
+    if pid == os.getpid():  # a daemon may have closed it, and used its number again
+        with suppress(OSError):
+            os.close(descriptor)
+
+
+_FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
+if IS_LINUX:  # a child inherits the locks of this moment, and no later ones
+    os.register_at_fork(before=_FILES.clear, after_in_parent=_FILES.clear, after_in_child=_FILES.clear)
+
+
+class Lock:
+    """The lock of one block on some paths of a root. Nothing raises."""
+
+    def __init__(self, id_file: str, paths: Iterable[str]) -> None:
+        self._name, self._paths, self._slot = id_file, tuple(paths), int.from_bytes(os.urandom(3)) % SLOTS
+        self._key = (id_file, 0)
+        self._file: _IdFile | None = None
+
+    def take(self) -> None:
+        with suppress(OSError):
+            status = os.stat(self._name)  # noqa: PTH116
+            if is_local(os.path.dirname(self._name), status.st_dev):  # noqa: PTH120
+                self._key = (self._name, status.st_ino)
+                self._file = _FILES.get(self._key) or _FILES.setdefault(self._key, _IdFile(self._name))
+                self._set(self._file, fcntl.F_RDLCK)
+
+    def release(self, *, is_exit: bool = False) -> None:
+        """A parent that exits after a fork leaves the lock to its child. A child leaves it to its parent."""
+        file, self._file = self._file, None
+        if file and file.pid == os.getpid() and not (is_exit and _FILES.get(self._key) is not file):
+            with suppress(OSError):
+                self._set(file, fcntl.F_UNLCK)
+
+    def _set(self, file: _IdFile, kind: int) -> None:
+        for path in self._paths:
+            _control(file.descriptor, fcntl.F_OFD_SETLK, kind, path, self._slot, 1)
