@@ -186,6 +186,10 @@ class LatestIncarnation:
     def number(self) -> int:
         return self._incarnation.number
 
+    def is_foreign(self, incarnation: Incarnation) -> bool:
+        """Whether it is of another cluster than the one that answered first."""
+        return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
+
     def precludes(self, incarnation: Incarnation) -> bool:
         """Return whether a later incarnation has answered before. Otherwise remember this one."""
         if self._incarnation.follows(incarnation):
@@ -506,6 +510,8 @@ class Connection:
             unknown = mutates and attempts.uncertain_since_ns is not None
             stale = isinstance(error, RequestTooOld) and not unknown
             stale |= error.reason in BY_GRANTS and self._endpoints.retire(endpoint)
+            # The address of a retired member may serve another cluster by now, which knows none of our sessions.
+            stale |= self.incarnation.is_foreign(incarnation_of_refusal(error)) and failures + 1 < len(self._endpoints)
             if failure is not None and not (stale or is_repeatable(failure)):
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another

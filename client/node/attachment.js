@@ -1,10 +1,10 @@
 // The stream of AttachSession: a session's second sign of life, for the times when this thread cannot send heartbeats.
 //
 // - It follows the heartbeats to their node, connection and token. The earlier stream stays until the new one counts.
-// - No failure of it reaches the program, and its end ends nothing.
+// - A failure of it is only a warning, and its end ends nothing.
 "use strict";
 
-const { route } = require("./calls");
+const { route, warn } = require("./calls");
 
 const ATTACH_LEVEL = 10;
 const STREAMS_PER_CONNECTION_MAX = 50; // proxies allow about 100, and heartbeats must never wait behind streams
@@ -13,6 +13,10 @@ const UNANSWERED_MS_MAX = 10_000;
 const REFUSED_PAUSE_MS = 30_000;
 const NO_ROOM_PAUSE_MS = 300_000; // thousands of sessions may be waiting for room at a node
 const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
+const SHORT_MS_MAX = 600_000;
+const SHORT_STREAMS_MAX = 4; // if so many in a row end within that time, something on the way limits their duration
+const REFUSED = "it has no stream, so its things go after its TTL if this program is stopped or cut off";
+const CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession";
 
 /** For each channel of calls: `{ client, streams }` of itself, and then of its spare connections. */
 const lanes = new WeakMap();
@@ -36,6 +40,8 @@ class Attachment {
   #latest;
   #counting;
   #isClosed = false;
+  #shortStreams = 0;
+  #warned = new Set();
 
   constructor(onBreak) {
     this.#onBreak = onBreak;
@@ -73,7 +79,17 @@ class Attachment {
     }
     giveBack();
     stream.retryAtMs = performance.now() + pauseMs;
-    if (!signal.aborted && performance.now() - openedMs > LASTING_MS_MIN) this.#onBreak();
+    if (pauseMs === NO_ROOM_PAUSE_MS) this.#warn(stream, `${REFUSED}: the node has no room; raise api.streams_max`);
+    const lastedMs = performance.now() - openedMs;
+    if (signal.aborted || lastedMs <= LASTING_MS_MIN) return;
+    if (this.#counting === stream) this.#shortStreams = lastedMs < SHORT_MS_MAX ? this.#shortStreams + 1 : 0;
+    if (this.#shortStreams >= SHORT_STREAMS_MAX) this.#warn(stream, CUT_SHORT);
+    this.#onBreak();
+  }
+
+  #warn({ sessionId }, text) {
+    if (!this.#warned.has(text)) warn(`session ${sessionId}: ${text}`);
+    this.#warned.add(text);
   }
 
   close() {

@@ -302,9 +302,11 @@ class Connection {
         signal?.throwIfAborted();
         const isTooOld = error.reason === "REQUEST_TOO_OLD";
         if (isDenied(error) && endpoint.isOutdated) endpoint.reset();
+        // The address of a retired member may serve another cluster by now, which knows none of our sessions.
+        const isForeign = this.#isForeign(error.metadata) && failures < this.#endpoints.length;
         // Each node has its own grants file, so another one may accept the next call.
-        if (error.kind !== "refused" || isTooOld || isDenied(error)) this.#failed(endpoint);
-        if (!(error.kind === "unavailable" || isTooOld || (isDenied(error) && isOutdated))) {
+        if (error.kind !== "refused" || isTooOld || isForeign || isDenied(error)) this.#failed(endpoint);
+        if (!(error.kind === "unavailable" || isTooOld || isForeign || (isDenied(error) && isOutdated))) {
           throw finalError(error, uncertain);
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
@@ -409,6 +411,10 @@ class Connection {
     if (leaderId && leaderId !== nodeId) this.#seek(leaderId);
     if (message.header?.clusterId) this.#members.start();
     return message;
+  }
+
+  #isForeign(origin) {
+    return Boolean(this.#latest && clusterOf(origin)) && !isSameCluster(origin, this.#latest);
   }
 
   /** Ask the leader next. Until its endpoint is known, try those that have not answered yet. */

@@ -3,7 +3,7 @@
 - It follows the calls that succeed: to their node, with their credentials, for the session's current id.
 - Between native calls that follow each other, every call with a timeout fails. So it also reopens by itself.
 - A stream is cancelled only once its successor counts. The GIL may be gone again before that.
-- Its failure is no error. The session then has only its heartbeats, and tries again after a while.
+- Its failure is no error. The session warns once, has only its heartbeats, and tries again after a while.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.logs import logger_of
 from garbagetruck.client.session.state import SessionState
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
@@ -26,6 +27,13 @@ RETRY_S_MIN = 0.05
 RETRY_S_MAX = 30.0
 NO_ROOM_S = 300.0
 """The pause after a node had no room for the stream. Thousands of sessions may be waiting for that."""
+SHORT_S_MAX = 600.0
+SHORT_STREAMS_MAX = 4
+"""If so many streams in a row end within that time, something on the way limits their duration."""
+REFUSED = "it has no stream, so its things go after its TTL if this program is stopped or cut off"
+CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession"
+
+logger = logger_of("session")
 
 
 class Stream:
@@ -42,6 +50,8 @@ class Stream:
         self._answered = asyncio.Event()
         self._opened_s = self._valid_until_s = self._retry_at_s = 0.0
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
+        self._short_streams = 0
+        self._warned: set[str] = set()
 
     def follow(self, session_id: str) -> None:
         """Call it after a call in this session has succeeded. It opens a stream, unless the right one is open."""
@@ -107,12 +117,21 @@ class Stream:
         self._route = None
         if self._counting is reader and _now_s() >= self._opened_s + HEALTHY_S_MIN:
             self._backoff.reset()
+            self._short_streams = self._short_streams + 1 if _now_s() < self._opened_s + SHORT_S_MAX else 0
+            if self._short_streams >= SHORT_STREAMS_MAX:
+                self._warn(CUT_SHORT)
             self._state.hurry()  # a heartbeat finds a node that works
             self.reopen()
         elif reason == "OVERLOADED":
             self._retry_at_s = _now_s() + NO_ROOM_S
+            self._warn(f"{REFUSED}: the node has no room; raise api.streams_max")
         elif not expects_failure:  # an outage must not lengthen the pause
             self._retry_at_s = _now_s() + self._backoff.next_s()
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("session %s: %s", self._session_id, text)
 
     def _cancel(self, *, but: asyncio.Task[None] | None) -> None:
         for reader in self._readers - {but}:

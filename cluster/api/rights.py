@@ -87,6 +87,13 @@ class Rights:
         """The grant that filters answers."""
         self._counted = False
 
+    def is_revoked(self, namespace: str) -> bool:
+        """Whether the caller may no longer lease there, by the grants of this moment. Nothing is logged or counted."""
+        if not self.enforced:
+            return False
+        self.identify()
+        return not (self.grant.can(LEASE) and self.grant.enters(namespace))
+
     def protects(self, request: Any) -> bool:
         """Whether the request renews or keeps, so that refusing it could get something deleted."""
         return self.right.renews or getattr(request, "keep_resource", False)

@@ -52,6 +52,7 @@ from garbagetruck.cluster.api.rights import Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
 from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
 from garbagetruck.cluster.gateway import CallObserver
+from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
 
 Context: TypeAlias = aio.ServicerContext[Any, Any]
 Row: TypeAlias = tuple[Callable[[Any, Any], Any], Right]
@@ -155,6 +156,8 @@ OPTIONS = {
     "grpc.http2.min_ping_interval_without_data_ms": 4_000,  # clients may ping every 5 s, with some jitter
 }
 LOOPBACK_PEERS = ("ipv4:127.", "ipv6:[::1]:", "ipv6:%5B::1%5D:")
+STREAMS_RESERVE_SHARE, FEW_STREAMS_SHARE = 4, 10
+"""Beyond the limit of sessions' streams there is a quarter more, for tenants that have less than a tenth of it."""
 RENEWALS_MAX = 100_000
 """Unary renewals at once. It bounds memory; the commit queue is full long before."""
 READINESS_INTERVAL_S = 0.2
@@ -365,6 +368,8 @@ class ApiServer:
         limits = self._node.limits
         if right is ATTACHES and call.rights.sight.can(LEASE):  # each takes 25 KiB, and every program has one
             running, most = self._node.session_streams, (limits.streams_max + 1) // 2
+            if len(running) >= most and _has_few_streams(call, peek(), running, most):
+                most += most // STREAMS_RESERVE_SHARE
         elif streams:
             renews = right.renews and call.rights.sight.can(LEASE)
             running, most = self._renewal_streams if renews else self._streams, limits.streams_max
@@ -488,3 +493,9 @@ class _Routes(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         route = self._routes.get(handler_call_details.method)
         return None if route is None else route()
+
+
+def _has_few_streams(call: Call, request: object, running: set[Call], most: int) -> bool:
+    """Whether the caller may use the reserve, so that one tenant cannot take all streams from the others."""
+    tenant = (call.rights.grant.name, getattr(request, "namespace", "") or DEFAULT_NAMESPACE)
+    return sum((each.rights.grant.name, each.namespace) == tenant for each in running) < most // FEW_STREAMS_SHARE

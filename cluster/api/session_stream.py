@@ -30,6 +30,8 @@ PROBE_EVERY_S = 1.0
 renewal, but so rarely that an hour's responses fit into the client's window."""
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
+DENIED_S_MAX = 60.0
+"""A stream outlasts a mistake in the grants, because its client may be unable to open another. But not for longer."""
 
 
 async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIterator[AttachSessionResponse]:
@@ -56,7 +58,12 @@ async def _serve(
     call: Call, request: AttachSessionRequest, stream: Watched
 ) -> AsyncGenerator[AttachSessionResponse, None]:
     loop, respond_at_s, probe_at_s, retry_s = asyncio.get_running_loop(), 0.0, 0.0, RETRY_S_MIN
+    allowed_s = loop.time()
     while (due_in_ms := await _due_in_ms(call, stream)) is not None:
+        if not call.rights.is_revoked(call.namespace):
+            allowed_s = loop.time()
+        elif loop.time() > allowed_s + DENIED_S_MAX:
+            await access.authorize(call, request)
         probes = due_in_ms <= 0 and loop.time() >= probe_at_s
         if probes or loop.time() >= respond_at_s:
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)

@@ -1,0 +1,178 @@
+"""A session that has had a stream outlives its TTL, unless the close of that stream has shown an exit (I18)."""
+
+import pytest
+from msgspec.structs import replace
+
+from garbagetruck.base.waits import Wait
+from garbagetruck.cluster import notices
+from garbagetruck.cluster.machine.model import REFUSED_HOLD, BrakeSettings
+from garbagetruck.cluster.machine.operations import CloseSession, NoteRefusal
+from garbagetruck.cluster.machine.outcomes import Reason
+from tests.support import integrity
+from tests.support.machine_driver import refused
+from tests.unit.machine.fleets import TTL_MS
+from tests.unit.machine.test_departures import MINUTE_MS, Pods
+
+HOUR_MS = 60 * MINUTE_MS
+
+
+class Hosts(Pods):
+    def skip(self, span_ms):
+        """Let much time pass, through a snapshot."""
+        self.run(2 * TTL_MS)
+        self.log.machine = integrity.restored(self.log.machine)
+        self.run(span_ms - 2 * TTL_MS)
+        integrity.check(self.log.machine)
+
+    def leased(self):
+        return {number for number, (name, _) in self.sessions.items() if self.lease_of(name, number)}
+
+    def lease_of(self, namespace, number):
+        return getattr(self.log.machine.resource(namespace, f"r{number}"), "leases", ())
+
+    def wait(self, wait_ms):
+        self.log.one(replace(self.log.setting(), given=(), silence_wait_ms=wait_ms))
+
+    def notices(self):
+        return [
+            each for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ()) if each.kind is Wait.SILENT
+        ]
+
+    @property
+    def is_braked(self):
+        return bool(self.log.machine.summary().braked) or self.seen().engaged
+
+
+@pytest.mark.parametrize("brake", [BrakeSettings(), BrakeSettings(enabled=False)])
+def test_i18_silent_holder_keeps_its_lease_for_an_hour(brake):
+    hosts = Hosts(2, brake=brake)
+    hosts.cut(0)
+    hosts.skip(HOUR_MS)
+    assert hosts.leased() == {0, 1}
+    hosts.run(2 * TTL_MS)
+    assert (hosts.leased(), hosts.ready()) == ({1}, {"r0"})
+
+
+def test_holder_that_returns_keeps_its_lease_and_has_one_ttl_again():
+    hosts = Hosts(1)
+    lease = hosts.lease_of("default", 0)
+    hosts.cut(0)
+    hosts.skip(30 * MINUTE_MS)
+    hosts.beat(0)
+    assert (hosts.lease_of("default", 0), hosts.notices()) == (lease, [])
+    hosts.running.add(0)
+    hosts.kill(0)
+    hosts.log.advance(TTL_MS + 1)
+    assert not hosts.leased()
+
+
+def test_exit_and_session_without_a_stream_expire_at_their_ttl():
+    hosts = Hosts(1)
+    hosts.start(1, has_stream=False)
+    hosts.kill(0)
+    hosts.log.advance(TTL_MS + 1)
+    assert not hosts.leased()
+
+
+def test_close_is_recorded_again_after_a_last_call():
+    hosts = Hosts(1)
+    hosts.kill(0)
+    hosts.log.advance(5)
+    hosts.beat(0)
+    hosts.log.one(hosts.closing(0))
+    hosts.log.advance(TTL_MS + 1)
+    assert not hosts.leased()
+
+
+def test_i18_close_that_a_heartbeat_follows_is_no_exit():
+    hosts = Hosts(1)
+    hosts.kill(0)
+    hosts.log.advance(5)
+    hosts.beat(0)
+    hosts.skip(10 * MINUTE_MS)
+    assert hosts.leased() == {0}
+
+
+def test_changed_wait_reaches_those_that_are_silent_already():
+    hosts = Hosts(1)
+    hosts.cut(0)
+    hosts.skip(MINUTE_MS)
+    hosts.wait(2 * HOUR_MS)
+    hosts.skip(HOUR_MS + MINUTE_MS)
+    assert hosts.leased() == {0}
+    hosts.wait(0)
+    hosts.log.advance(TTL_MS + 1)
+    assert not hosts.leased()
+
+
+def test_wait_has_bounds():
+    log = Hosts(0).log
+    refusal = refused(log.one(replace(log.setting(), silence_wait_ms=-1)), Reason.INVALID_ARGUMENT)
+    assert refusal.field == "cleanup.silence_wait_ms"
+
+
+def test_status_and_explain_name_the_command_that_ends_the_wait():
+    hosts = Hosts(3, grace_ms=0)
+    log, session = hosts.log, hosts.sessions[0][1]
+    hosts.cut(0)
+    hosts.skip(5 * MINUTE_MS)
+    (notice,) = hosts.notices()
+    assert notice.description.startswith("service-0 in namespace default has been silent for 5m")
+    assert notice.go_on == f"garbagetruck session close -n default {session}"
+    end = log.machine.end_by_leases(log.machine.resource("default", "r0"))
+    assert (end.kind, end.until_ms) == (Wait.SILENT, notice.ends_ms + 1)
+    log.one(CloseSession(log.at_ms, "default", session, on_behalf=True, actor="ann"))
+    log.advance(2)
+    assert (hosts.ready(), hosts.notices()) == ({"r0"}, [])
+
+
+def test_i12_refused_holder_gets_its_hold_at_once():
+    hosts = Hosts(1)
+    log = hosts.log
+    log.one(NoteRefusal(log.at_ms, "default", session_ids=(hosts.sessions[0][1],)))
+    log.advance(TTL_MS + 1)
+    assert [each.id for each in log.machine.resource("default", "r0").holds] == [REFUSED_HOLD]
+
+
+@pytest.mark.parametrize("namespaces", [1, 2])
+def test_machines_that_die_minutes_apart_engage_no_brake(namespaces):
+    hosts = Hosts(6, namespaces=namespaces)
+    for number in range(6):
+        hosts.cut(number)
+        hosts.skip(5 * MINUTE_MS)
+        assert not hosts.log.machine.cut_off_holders()
+    for _ in range(6):
+        hosts.skip(10 * MINUTE_MS)
+        assert not hosts.is_braked
+    assert len(hosts.ready()) == 6
+
+
+def test_i1_dead_machines_do_not_keep_a_brake_off():
+    hosts = Hosts(4)
+    for number in range(4):
+        hosts.cut(number)
+        hosts.skip(2 * MINUTE_MS)
+    hosts.start(4, 5, 6, has_stream=False)
+    hosts.run(2 * MINUTE_MS)
+    hosts.running.clear()
+    hosts.run(2 * TTL_MS)
+    assert hosts.is_braked
+
+
+def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
+    hosts = Hosts(8)
+    hosts.cut(*range(7))
+    hosts.run(2 * TTL_MS)
+    assert "7 at once" in hosts.notices()[0].description
+    assert hosts.log.machine.cut_off_holders() == {"default": 7, "": 7}
+    hosts.skip(10 * MINUTE_MS)
+    assert (hosts.notices()[0].severity, hosts.is_braked) == (notices.Severity.CRITICAL, False)
+    hosts.skip(HOUR_MS)
+    assert hosts.is_braked
+    assert not hosts.ready()
+
+
+def test_older_cluster_does_not_wait():
+    hosts = Hosts(1, level=10)
+    hosts.log.advance(TTL_MS + 1)
+    assert not hosts.leased()
