@@ -324,7 +324,7 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Many holders at once have one notice, because the brake that tells of them engages only after the wait."""
     silences = machine.silences()
-    together = machine.silent_together(silences)
+    together, cut_off = machine.silent_together(silences), machine.cut_off_holders()
     for name, group in groupby(sorted(silences, key=attrgetter("namespace")), attrgetter("namespace")):
         some, look = list(group), f"garbagetruck session list -n {name}"
         is_cut = name in together or "" in together
@@ -334,7 +334,7 @@ def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             if is_cut:
                 text += f", and {together.get(name) or together['']} at once, so the network may be cut"
             text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
-            is_long = is_cut and clock_ms - some[0].heard_ms >= SILENT_MS_MAX
+            is_long = (name in cut_off or "" in cut_off) and clock_ms - some[0].heard_ms >= SILENT_MS_MAX
             rank = Severity.CRITICAL if is_long else Severity.WARNING
             yield Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=rank)
         for each in some[:SILENCES_SHOWN_MAX]:

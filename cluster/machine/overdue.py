@@ -116,6 +116,8 @@ class Silence(NamedTuple):
     heard_ms: int
     until_ms: int
     session_ids: tuple[str, ...]
+    has_stream: bool
+    """A stream still renews one of them, as during a native call."""
 
 
 def silence_of(state: State, session_id: str) -> Silence | None:
@@ -126,7 +128,11 @@ def silence_of(state: State, session_id: str) -> Silence | None:
     heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
     if not heard_ms + session.ttl_ms < state.clock_ms <= until_ms:
         return None
-    return Silence(session.namespace, session.holder, heard_ms, max(until_ms, session.deadline_ms), (session_id,))
+    ends_ms, has_stream = (
+        max(until_ms, session.deadline_ms),
+        session.deadline_ms <= state.clock_ms + session.ttl_ms < until_ms,
+    )
+    return Silence(session.namespace, session.holder, heard_ms, ends_ms, (session_id,), has_stream)
 
 
 def silences(state: State) -> list[Silence]:
@@ -140,6 +146,7 @@ def silences(state: State) -> list[Silence]:
             max(each.heard_ms for each in some),
             max(each.until_ms for each in some),
             tuple(sorted(each.session_ids[0] for each in some)),
+            any(each.has_stream for each in some),
         )
         for key, some in found.items()
     )

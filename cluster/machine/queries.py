@@ -430,7 +430,8 @@ class Queries:
 
     def cut_off_holders(self) -> dict[str, int]:
         """See `brakes.count_cut_off`, which comes first, and `silent_together`."""
-        return self.silent_together(self.silences()) | brakes.count_cut_off(self._state)
+        without_streams = (each for each in self.silences() if not each.has_stream)
+        return self.silent_together(without_streams) | brakes.count_cut_off(self._state)
 
     def silences(self) -> list[overdue.Silence]:
         """The silent holders that are waited for, the earliest first."""

@@ -108,6 +108,31 @@ async def test_streams_have_their_own_limit():
         assert await caller.reason("KeepSessionAlive", session_ids=[session]) == "OK"
 
 
+async def test_i15_one_tenant_cannot_take_all_streams(tmp_path):
+    async with stand(ApiLimits(streams_max=20), access=closed(tmp_path, GRANTS)) as api:
+        (session, _first), greedy, other = (
+            await attached(api, "app", 60_000),
+            *(Caller(api.channel, each) for each in ("app", "other")),
+        )
+        streams = [greedy.start("AttachSession", session_id=session) for _ in range(9)]
+        await asyncio.gather(*(each.read() for each in streams))
+        assert await greedy.reason("AttachSession", session_id=session) == "OVERLOADED"
+        own = (await other("OpenSession", holder="other", ttl_ms=60_000)).session.id
+        assert await other.reason("AttachSession", session_id=own) == "OK"
+
+
+async def test_idle_stream_ends_after_its_token_was_revoked(tmp_path, monkeypatch):
+    monkeypatch.setattr(session_stream, "DENIED_S_MAX", 0.05)
+    monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.02)
+    access = closed(tmp_path, GRANTS)
+    async with stand(access=access) as api:
+        _, _stream = await attached(api, "app", 60_000)
+        (tmp_path / "grants.toml").write_text(grant("other", "client"))
+        access.refresh()
+        await eventually(lambda: not api.backend.session_streams)
+        assert await reports(api) == 0
+
+
 async def test_stream_does_not_delay_a_stop(api):
     _, _stream = await attached(api)
     async with asyncio.timeout(10):
@@ -141,13 +166,15 @@ async def test_close_is_reported_once_there_is_a_leader(api, settle):
     assert await reports(api) == 1
 
 
-@pytest.mark.parametrize("then", ["CloseSession", "RenewSession", "AttachSession"])
-async def test_close_of_a_running_program_costs_no_entry(api, then):
+@pytest.mark.parametrize(("then", "is_exit"), [("Acquire", True), ("RenewSession", False), ("AttachSession", False)])
+async def test_close_is_reported_at_once_and_again_after_a_last_call(api, then, is_exit):
     session, stream = await attached(api, ttl_ms=60_000)
     await close(api, stream)
-    call = Caller(api.channel).start(then, session_id=session)
+    await eventually(lambda: isinstance(api.gateway.submitted[-1], NoteStreamClosed), period_s=0.001)
+    pass_time(api, 5)
+    call = Caller(api.channel).start(then, session_id=session, **({"resource": "last"} if then == "Acquire" else {}))
     await (call.read() if then == "AttachSession" else call)
-    assert await reports(api) == 0
+    assert await reports(api) == 1 + is_exit
 
 
 async def test_i1_close_after_a_long_silence_may_be_a_timeout(api, settle, monkeypatch):

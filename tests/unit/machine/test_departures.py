@@ -18,11 +18,20 @@ STREAM_OUTLASTS_CUT_MS = 27_000
 class Pods(Fleet):
     """Services with streams, under the default brakes. Those in `running` renew."""
 
+    WAITS = False
+    """Without a silence wait the brakes decide at once."""
+
     def __init__(self, count, *, namespaces=1, grace_ms=2_000, **more):
         self.running, self.cut_at_ms = set(), {}
         super().__init__(0, namespaces=namespaces, grace_ms=grace_ms, **more)
         self.set_brake()
+        if not self.WAITS and self.log.machine.features.silence_waits:
+            self.wait(0)
         self.start(*range(count))
+
+    def wait(self, wait_ms):
+        for name in self.places:
+            self.log.one(replace(self.log.setting(name), given=(), silence_wait_ms=wait_ms))
 
     def start(self, *numbers, has_stream=True, **how):
         for number in numbers:

@@ -17,6 +17,8 @@ HOUR_MS = 60 * MINUTE_MS
 
 
 class Hosts(Pods):
+    WAITS = True
+
     def skip(self, span_ms):
         """Let much time pass, through a snapshot."""
         self.run(2 * TTL_MS)
@@ -30,17 +32,10 @@ class Hosts(Pods):
     def lease_of(self, namespace, number):
         return getattr(self.log.machine.resource(namespace, f"r{number}"), "leases", ())
 
-    def wait(self, wait_ms):
-        self.log.one(replace(self.log.setting(), given=(), silence_wait_ms=wait_ms))
-
     def notices(self):
         return [
             each for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ()) if each.kind is Wait.SILENT
         ]
-
-    @property
-    def is_braked(self):
-        return bool(self.log.machine.summary().braked) or self.seen().engaged
 
 
 @pytest.mark.parametrize("brake", [BrakeSettings(), BrakeSettings(enabled=False)])
@@ -129,7 +124,7 @@ def test_status_and_explain_name_the_command_that_ends_the_wait():
 def test_i12_refused_holder_gets_its_hold_at_once():
     hosts = Hosts(1)
     log = hosts.log
-    log.one(NoteRefusal(log.at_ms, "default", session_ids=(hosts.sessions[0][1],)))
+    log.one(NoteRefusal(log.at_ms, "default", "app", session_ids=(hosts.sessions[0][1],)))
     log.advance(TTL_MS + 1)
     assert [each.id for each in log.machine.resource("default", "r0").holds] == [REFUSED_HOLD]
 
@@ -143,7 +138,7 @@ def test_machines_that_die_minutes_apart_engage_no_brake(namespaces):
         assert not hosts.log.machine.cut_off_holders()
     for _ in range(6):
         hosts.skip(10 * MINUTE_MS)
-        assert not hosts.is_braked
+        assert not hosts.is_braked()
     assert len(hosts.ready()) == 6
 
 
@@ -156,7 +151,7 @@ def test_i1_dead_machines_do_not_keep_a_brake_off():
     hosts.run(2 * MINUTE_MS)
     hosts.running.clear()
     hosts.run(2 * TTL_MS)
-    assert hosts.is_braked
+    assert hosts.is_braked()
 
 
 def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
@@ -164,11 +159,13 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
     hosts.cut(*range(7))
     hosts.run(2 * TTL_MS)
     assert "7 at once" in hosts.notices()[0].description
+    assert not hosts.log.machine.cut_off_holders(), "with open streams they may be in native calls"
+    hosts.run(MINUTE_MS)
     assert hosts.log.machine.cut_off_holders() == {"default": 7, "": 7}
     hosts.skip(10 * MINUTE_MS)
-    assert (hosts.notices()[0].severity, hosts.is_braked) == (notices.Severity.CRITICAL, False)
+    assert (hosts.notices()[0].severity, hosts.is_braked()) == (notices.Severity.CRITICAL, False)
     hosts.skip(HOUR_MS)
-    assert hosts.is_braked
+    assert hosts.is_braked()
     assert not hosts.ready()
 
 
