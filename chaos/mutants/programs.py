@@ -15,7 +15,7 @@ from garbagetruck.client.temporary.blocks import New, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import places
 from garbagetruck.cluster.cleanup import store_watch
-from garbagetruck.cluster.machine import brakes, cleanups, comebacks, keeps, lockouts, queries, resources
+from garbagetruck.cluster.machine import brakes, cleanups, comebacks, keeps, lockouts, overdue, queries, resources
 from garbagetruck.cluster.machine.standings import Ownership, ownership
 
 DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = (
@@ -69,6 +69,12 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     patch.setattr(SessionState, "needs_heartbeat", lambda self: not self.check_loss())
 
 
+@mutant(guard="the silence wait", breaks="I18", catcher=in_programs("temp", "silence", names=DELETED_IN_USE))
+def silence_counts_as_an_exit(patch: Patch) -> None:
+    """The files of a program that is stopped for longer than TTL and grace are deleted."""
+    patch.setattr(overdue, "outlives", lambda state, session: False)
+
+
 @mutant(
     guard="client: a lost lease stays with its block",
     breaks="I15",
@@ -109,7 +115,7 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
 @mutant(
     guard="client: taking back names the generation",
     breaks="I14",
-    catcher=in_programs("duplicate", "silence", names="I14: .* then confirmed"),
+    catcher=in_programs("duplicate", "reset_client", names="I14: .* then confirmed"),
 )
 def taking_back_ignores_the_generation(patch: Patch) -> None:
     """A program that was cut off leases its resource anew, and confirms a file that was deleted meanwhile."""

@@ -47,6 +47,8 @@ class Oracle:
     """By key."""
     timers: set[str] = field(default_factory=set)
     """The leases that nobody has renewed, or has promised to renew."""
+    attached: set[str] = field(default_factory=set)
+    """The sessions that have had a stream."""
     _silent: set[str] = field(default_factory=set)
     """The holders of which any other lease has expired."""
     _answers: dict[str, tuple[str, int]] = field(default_factory=dict)
@@ -233,7 +235,7 @@ class Oracle:
                 lease.release(self.now_ns())
         for session in self.model.sessions.values():
             session.until_ns = 0
-        for each in (self.spared, self._answers, self._created, self._digests, self._stamps):
+        for each in (self.spared, self._answers, self._created, self._digests, self._stamps, self.attached):
             each.clear()
         self._least_lead_ns = None
 

@@ -16,7 +16,7 @@ MEMBERS, CORRUPT, STORAGE, FLEET, WORKERS = "members", "corrupt", "storage", "fl
 OUTAGE = "store_outage"
 SHARES = {MEMBERS: 0.2, CORRUPT: 0.15, STORAGE: 0.6, FLEET: 0.3, WORKERS: 0.25, OUTAGE: 0.2}
 """The share of the runs without named kinds that have each part."""
-LANE_SHARE, LONG_GRACE_SHARE = 0.5, 0.4
+LANE_SHARE, LONG_GRACE_SHARE, WAITS_SHARE = 0.5, 0.4, 0.75
 
 FAULTS = (*OF_THE_CLUSTER, *OF_A_PROGRAM, CANCEL, *EPISODES)
 ALIASES = {
@@ -41,6 +41,7 @@ class Plan:
     jobs: Sequence[str]
     has_brakes: bool
     has_long_grace: bool
+    has_silence_wait: bool
 
 
 def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
@@ -64,4 +65,5 @@ def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
         jobs=[each for each in JOBS if each in named] or USUAL,
         has_brakes=has_brakes,
         has_long_grace=bool(named & {*PRESSURES}) or (not named & {*FAULTS} and chance.happens(LONG_GRACE_SHARE)),
+        has_silence_wait=chance.happens(WAITS_SHARE),
     )

@@ -20,7 +20,7 @@ DENIED = (errors.PermissionDenied, errors.Unauthenticated)
 
 
 class Witness:
-    """Sees the unary calls of all clients."""
+    """Sees the calls of all clients."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
@@ -47,6 +47,10 @@ class Witness:
         return lambda answer: (self._failed if isinstance(answer, aio.AioRpcError) else self._answered)(
             request, answer, sent_ns
         )
+
+    def attached(self, session_id: str) -> None:
+        """A node has answered the stream of a session."""
+        self._oracle.attached.add(session_id)
 
     def _failed(self, request: Any, failure: aio.AioRpcError, _sent_ns: int) -> None:
         error = error_of_call(failure)

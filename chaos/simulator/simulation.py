@@ -55,6 +55,8 @@ QUIT_S = 22
 """Faults end at this time, and programs begin no more jobs."""
 BEHIND_BALANCER = 0.3
 GRACE_S, LONG_GRACE_S = 0.5, 7.0
+SILENCE_WAIT_S = 12.0
+"""Longer than any one cut."""
 TICKET_TTLS_S, LASTING_S = (1.0, 8.0), 3_600.0
 HAND_OFF_MS = (0.05, 4.0)
 KILL_AFTER_STEP_MS = (0, 5, 15, 50)
@@ -167,6 +169,7 @@ class Simulation:
             cancels=CANCEL in plan.faults,
             by_workers=WORKERS in plan.parts,
             grace_s=LONG_GRACE_S if plan.has_long_grace else GRACE_S,
+            silence_wait_s=SILENCE_WAIT_S if plan.has_silence_wait else 0,
             ticket_ttls_s=(*TICKET_TTLS_S, LASTING_S),
             quit_ns=QUIT_S * NS_PER_S,
             bitten=Counter(),

@@ -216,7 +216,7 @@ def _columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> lis
     """An error or an obstacle may advise a command, which is meant for the row's resource."""
 
     def advising(column: Column, row: Fields) -> str:
-        advice = (row.get("blocked_advice") or ()) if column is BECAUSE else ()
+        advice = (row.get("blocked_advice") or ()) if column is BECAUSE and column.value(row) is not None else ()
         if "`" not in (text := str(column.value(row) or "")) and not advice:
             return text
         cleanups = read_cleanups(row.get("steps") or {key: row[key] for key in ("handler", "parameters")})
@@ -617,6 +617,10 @@ async def _warn_of_others(truck: Truck, invocation: Filtered) -> None:
         return
     async for each in truck.resources.list(states=[ResourceState.LIVE], name_prefix=invocation.prefix, page_size=1):
         note(f"Warning: {each.name} is still leased, and stays; {_what_is_left(invocation)} shows all that is left")
+        with suppress(GarbageTruckError):
+            for obstacle in (await truck.resources.explain(each.name)).obstacles:
+                if obstacle.kind == Wait.SILENT:
+                    note(completed(invocation, obstacle.description, *obstacle.advice))
         break
 
 

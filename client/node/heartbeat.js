@@ -19,7 +19,7 @@ const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
-const SHOWING_TTL_MS_MAX = 60_000; // only if a session beats as often as with this TTL does its stream show an exit
+const SHOWING_TTL_MS_MAX = 45_000; // only if a session beats as often as with this TTL does its stream show an exit
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const ATTACH_MS_MAX = 1000; // a new session waits this long for its stream, and never past its first heartbeat

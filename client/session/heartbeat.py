@@ -13,7 +13,7 @@ from garbagetruck.client.session.state import SessionState, Step
 BEAT_SHARE_MIN = 0.28
 BEAT_SHARE_MAX = 1 / 3
 """Heartbeats are a random share of the TTL apart, between these two. That leaves time for two more tries."""
-SHOWING_TTL_S_MAX = 60.0
+SHOWING_TTL_S_MAX = 45.0
 """A session with a stream beats as if its TTL were at most this. Only then does the stream's close show an exit."""
 RETRY_SHARE_MAX = 0.1
 """A failed heartbeat is repeated within this share of the TTL, so that it reaches a recovered cluster in time."""

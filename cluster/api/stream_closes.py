@@ -41,6 +41,11 @@ class Watched:
     offset_s: float = inf
     """This node's clock minus cluster time, at the last look. It only grows, so a later heartbeat is dated early."""
 
+    @property
+    def on_time_s(self) -> float:
+        """For how long after a heartbeat a close shows an exit."""
+        return min(self.ttl_s / 2, SILENCE_S_MAX)
+
     def look(self, view: ReadView) -> None:
         now_s, heard_ms = asyncio.get_running_loop().time(), view.machine.session_heard_ms(self.session_id)
         offset_s = now_s - (view.age_ms + view.machine.clock_ms) / 1_000 if view.age_ms >= 0 else -inf
@@ -104,7 +109,7 @@ class StreamCloses:
         stream.look(view)
         if stream.heard_ms is None or not view.machine.stream_close_is_news(stream.session_id, stream.stream_id):
             return
-        if closed_s - stream.heard_s < min(stream.ttl_s / 2, SILENCE_S_MAX):
+        if closed_s - stream.heard_s < stream.on_time_s:
             entered_ms = self._gateway.entered_ms()
             note = NoteStreamClosed(entered_ms, stream.namespace, stream.session_id, stream.stream_id, stream.heard_ms)
             await self._gateway.submit([note], timeout_s=TIMEOUT_S)

@@ -252,10 +252,9 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
         yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
-            leases = [state.leases[each] for each in resource.leases]
-            yield _leased(state, leases)
-            silences = filter(None, (overdue.silence_of(state, each.session_id) for each in leases))
-            yield from (_silent(state, each) for each in dict.fromkeys(silences))
+            yield _leased(state, [state.leases[each] for each in resource.leases])
+            for silence in overdue.silences(state, resource):
+                yield Obstacle(Wait.SILENT, silence.told(state.clock_ms), silence.until_ms, (silence.advice,))
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
             why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
@@ -288,13 +287,6 @@ def _leased(state: State, leases: list[Lease]) -> Obstacle:
         parts.append(f"{counted(count, kind)}, until {'it ends' if count == 1 else 'they end'}")
     last_ms = max(lease_deadline_ms(state, each) or 0 for each in leases)
     return Obstacle(Wait.LEASE, f"it is protected by {'; and by '.join(parts)}", last_ms)
-
-
-def _silent(state: State, silence: overdue.Silence) -> Obstacle:
-    close = f"session close {silence.session_ids[0]}"
-    why = f"{silence.holder} has been silent for {format_remaining(state.clock_ms - silence.heard_ms)}"
-    text = f"{why}, and may be stopped or cut off; if it is dead, `{close}` ends the wait"
-    return Obstacle(Wait.SILENT, text, silence.until_ms, (close,))
 
 
 def _waiting(state: State, resource: Resource) -> Obstacle:

@@ -21,9 +21,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster.machine import brakes, departures, lockouts
 from garbagetruck.cluster.machine.indexes import TimerKind
-from garbagetruck.cluster.machine.model import HolderKey, Overdue, Session
+from garbagetruck.cluster.machine.model import HolderKey, Overdue, Resource, Session
 from garbagetruck.cluster.machine.state import State
 
 POSTPONED_MS_MAX = 3_600_000
@@ -119,6 +120,14 @@ class Silence(NamedTuple):
     has_stream: bool
     """A stream still renews one of them, as during a native call."""
 
+    @property
+    def advice(self) -> str:
+        return f"session close {' '.join(self.session_ids)}"
+
+    def told(self, clock_ms: int) -> str:
+        silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"
+        return f"{silent}, and may be stopped or cut off; if it is dead, `{self.advice}` ends the wait"
+
 
 def silence_of(state: State, session_id: str) -> Silence | None:
     """None unless the session has leases, and would have expired by now if it were not postponed."""
@@ -128,17 +137,16 @@ def silence_of(state: State, session_id: str) -> Silence | None:
     heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
     if not heard_ms + session.ttl_ms < state.clock_ms <= until_ms:
         return None
-    ends_ms, has_stream = (
-        max(until_ms, session.deadline_ms),
-        session.deadline_ms <= state.clock_ms + session.ttl_ms < until_ms,
-    )
+    ends_ms = max(until_ms, session.deadline_ms)
+    has_stream = session.deadline_ms <= state.clock_ms + session.ttl_ms < until_ms
     return Silence(session.namespace, session.holder, heard_ms, ends_ms, (session_id,), has_stream)
 
 
-def silences(state: State) -> list[Silence]:
-    """One for each holder, the earliest first. It reads every overdue session."""
+def silences(state: State, resource: Resource | None = None) -> list[Silence]:
+    """One for each holder, the earliest first. Without a resource, it reads every overdue session."""
+    session_ids = state.overdue if resource is None else {state.leases[each].session_id for each in resource.leases}
     found: dict[HolderKey, list[Silence]] = {}
-    for each in filter(None, (silence_of(state, session_id) for session_id in state.overdue)):
+    for each in filter(None, (silence_of(state, session_id) for session_id in session_ids)):
         found.setdefault((each.namespace, each.holder), []).append(each)
     merged = (
         Silence(

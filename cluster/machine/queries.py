@@ -558,8 +558,12 @@ class Queries:
             sample = [view_lease(state, state.leases[each], clock_ms) for each in ids]
             silent_ms = max(0, clock_ms - max(map(heard_ms, sample)))
             is_silent = any(each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample)
-            is_silent = is_silent or any(overdue.silence_of(state, each.session_id) for each in sample)
-            return HolderView(name, count, silent_ms, min(each.remaining_ms for each in sample), is_silent)
+            waited = [overdue.silence_of(state, each.session_id) for each in sample]
+            left = (
+                wait.until_ms - clock_ms if wait else each.remaining_ms
+                for each, wait in zip(sample, waited, strict=True)
+            )
+            return HolderView(name, count, silent_ms, min(left), is_silent or any(waited))
 
         def heard_ms(lease: LeaseView) -> int:
             if lease.session_id in state.overdue:

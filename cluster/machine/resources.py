@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import endings, keeps, lockouts, sentences, transitions
+from garbagetruck.cluster.machine import endings, keeps, lockouts, overdue, sentences, transitions
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
@@ -487,7 +487,10 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     """Order an erasure. It also ends the wait for a retry, but a dead letter stays one."""
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
-        return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=(("leases", str(len(resource.leases))),))
+        metadata = {"leases": str(len(resource.leases))}
+        for silence in overdue.silences(state, resource)[:1]:
+            why, metadata["advice"] = f"{why}; {silence.told(state.clock_ms)}", silence.advice
+        return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=tuple(metadata.items()))
     why, advice, left = "", "", resource.cleanups_left
     if not state.will_be_cleaned(resource):
         why = "has no cleanup, or was kept"

@@ -51,12 +51,14 @@ class _IdFile:
     def __init__(self, name: str) -> None:
         self.descriptor, self.pid = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.getpid()
         os.set_inheritable(self.descriptor, True)
-        weakref.finalize(self, _close, self.descriptor, self.pid).atexit = False
+        mark = os.lseek(self.descriptor, 1 + int.from_bytes(os.urandom(3)), os.SEEK_SET)
+        weakref.finalize(self, _close, self.descriptor, mark).atexit = False
 
 
-def _close(descriptor: int, pid: int) -> None:
-    if pid == os.getpid():  # a daemon may have closed it, and used its number again
-        with suppress(OSError):
+def _close(descriptor: int, mark: int) -> None:
+    """A daemon may have closed it, and used its number again. Another file is not at the position `mark`."""
+    with suppress(OSError):
+        if os.lseek(descriptor, 0, os.SEEK_CUR) == mark:
             os.close(descriptor)
 
 

@@ -1,7 +1,7 @@
 """Replaces gRPC's transport with the simulated network, between the real client and the nodes' real API.
 
 It carries unary calls, and the streams of sessions. A channel stays with one node until that node ends, also behind the
-balancer. A stream outlasts a cut or a freeze, since none is as long as the timeout of gRPC's pings.
+balancer. A stream outlasts a cut or a freeze, unless the fault itself ends it.
 """
 
 import asyncio
@@ -75,7 +75,7 @@ class Transport:
         return listening[next(self._turns) % len(listening)] if listening else None
 
     def reset_streams(self, name: str) -> None:
-        """End the streams of a process at both ends, as its death does, or a proxy that gives up."""
+        """End the streams of a process at both ends, as its death does, or a timeout."""
         for stream in [each for each in self.streams if each.client.name == name]:
             stream.reset()
 
@@ -127,7 +127,11 @@ class Channel:
     def unary_stream(self, path: str, request_serializer: Any, **_: object) -> Callable[..., "Stream"]:
         def call(request: Any, *, metadata: Pairs, wait_for_ready: bool) -> Stream:
             def serve(node: SimulatedNode, write: Callable[[Any], Awaitable[None]]) -> Any:
-                context = Context(node.process.loop.time, None, metadata, write)
+                async def answer(response: Any) -> None:
+                    self._transport.witness.attached(request.session_id)
+                    await write(response)
+
+                context = Context(node.process.loop.time, None, metadata, answer)
                 return self._transport.handler(node, path).unary_stream(request_serializer(request), context)
 
             return Stream(self._transport, self._process, partial(self._connect, waits=wait_for_ready), serve)

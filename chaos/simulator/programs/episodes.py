@@ -11,7 +11,7 @@ from functools import partial
 from garbagetruck.base.units import MIB
 from garbagetruck.chaos.simulator.nodes import leads, node_of
 from garbagetruck.chaos.simulator.programs.channels import Transport
-from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, ProgramFaults
+from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, RESET, ProgramFaults
 from garbagetruck.chaos.simulator.programs.operator import Operator, insist
 from garbagetruck.chaos.simulator.programs.program import RETURN_S, TTL_S, Application, Program, connect
 from garbagetruck.chaos.simulator.programs.restore import Disaster
@@ -122,7 +122,7 @@ class Episodes:
         if not (busy := [each for each in self._faults.busy if each.resume]):
             return False
         program, silent_s = self._chance.choice(busy), self._chance.uniform(*SILENT_S)
-        self._faults.strike("silence", program, silent_s)
+        self._faults.strike(RESET, program, silent_s)
         meanwhile = asyncio.ensure_future(beside(program) if beside else asyncio.sleep(0))
         await asyncio.sleep(silent_s)
         has_bitten = bool(program.blocks)

@@ -8,7 +8,8 @@ from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.operator import Operator
 from garbagetruck.chaos.simulator.programs.program import TTL_S, Application, Program
 
-CUTS = ("cut_off", "silence")
+RESET = "reset_client"
+CUTS = ("cut_off", "silence", RESET)
 OF_A_PROGRAM = (*CUTS, "crash", "close", "revoke", "refuse")
 CANCEL = "cancel"
 
@@ -17,6 +18,8 @@ BETWEEN_S = (1.0, 5.0)
 """From one fault of a program to the next."""
 REVOKE_NS = 6 * NS_PER_S
 """How late an operator's command may take effect."""
+PING_S = 0.6 * TTL_S
+"""When the streams of a silent program time out. As with real pings, a heartbeat is overdue by then."""
 SILENT = 1 / 2
 """The share of cuts in which the cluster does not hear the program."""
 
@@ -66,7 +69,7 @@ class ProgramFaults:
         self.troubled.add(program.name)
         program.troubled_until_ns = program.now_ns + last_s * NS_PER_S
         if kind in CUTS:
-            program.note_cut(last_s)
+            program.note_cut(last_s, looks_like_exit=kind == RESET)
         self._after(last_s, getattr(self, kind)(program))
         self._after(last_s, partial(self.troubled.remove, program.name))
 
@@ -84,7 +87,13 @@ class ProgramFaults:
         return lambda: self._network.conditions.cut.difference_update(answers)
 
     def silence(self, program: Program) -> Callable[[], None]:
-        """The program alone loses its network, or is stopped. Its streams end, so its sessions can expire."""
+        """The program alone loses its network, or is stopped. Its streams time out, so only the silence wait is left."""
+        if program.troubled_until_ns > program.now_ns + PING_S * NS_PER_S:
+            self._after(PING_S, partial(self._transport.reset_streams, program.name))
+        return self._stop(program)
+
+    def reset_client(self, program: Program) -> Callable[[], None]:
+        """The same, but its streams end at once. That looks like an exit, so its sessions can expire."""
         self._transport.reset_streams(program.name)
         return self._stop(program)
 

@@ -82,15 +82,15 @@ class Operator:
         fleets = dict.fromkeys(fleet.namespaces.values() if fleet else (), (GRACE_S, BRAKE_OF_FLEET))
         namespaces = {DEFAULT_NAMESPACE: (self._application.grace_s, brake), **fleets}
         of_all = replace(BRAKE_OF_FLEET, enabled=len(fleets) > 1) if fleet else brake
+        silence_wait_ms = int(self._application.silence_wait_s * 1_000)
         self._braked = [name for name, (_, each) in namespaces.items() if each.enabled]
 
         async def configure(truck: Truck) -> None:
             while (await truck.status()).feature_level < LEVEL_NEWEST:  # noqa: ASYNC110 - the cluster decides
                 await asyncio.sleep(AGAIN_S)
             for name, (grace_s, each) in namespaces.items():
-                await truck.namespaces.set(
-                    name, cleanup=replace(CLEANUP, grace_ms_min=int(grace_s * 1_000)), brake=each
-                )
+                cleanup = replace(CLEANUP, grace_ms_min=int(grace_s * 1_000), silence_wait_ms=silence_wait_ms)
+                await truck.namespaces.set(name, cleanup=cleanup, brake=each)
             await truck.cleanups.set_fleet_brake(
                 enabled=of_all.enabled, holders_min=of_all.holders_min, share=of_all.share
             )

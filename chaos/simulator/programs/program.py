@@ -55,6 +55,7 @@ class Application:
     cancels: bool
     by_workers: bool
     grace_s: float
+    silence_wait_s: float
     ticket_ttls_s: Sequence[float]
     quit_ns: int
     bitten: Counter[str]
@@ -90,6 +91,9 @@ class Program:
         """When it was last cut off alone. Cuts without the time to return between them count as one."""
         self._away_until_ns = -math.inf
         """The end of the last cut that its blocks need not survive, even with `resume`."""
+        self._given_up_until_ns = -math.inf
+        """The same for the blocks whose session has had a stream."""
+        self._wait_s = 0.0
         self.troubled_until_ns = -math.inf
         """The end of its last fault of any kind."""
         self.stopped_ns = -math.inf
@@ -120,15 +124,21 @@ class Program:
         self.stopped_ns = self.now_ns
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
-    def note_cut(self, last_s: float) -> None:
-        """It is cut off alone from now on. With `resume`, its blocks are safe if it is back within TTL and grace."""
+    def note_cut(self, last_s: float, *, looks_like_exit: bool) -> None:
+        """It is cut off alone from now on. With `resume`, its blocks are safe if it is back within TTL and grace.
+
+        A stream adds the silence wait to that, unless the cut looks like an exit.
+        """
         now_ns = self._world.now_ns
         if now_ns > self._alone_until_ns + RETURN_S * NS_PER_S:
-            self._alone_since_ns = now_ns
+            self._alone_since_ns, self._wait_s = now_ns, self.application.silence_wait_s
+        self._wait_s = 0.0 if looks_like_exit else self._wait_s
         self._alone_until_ns = now_ns + last_s * NS_PER_S
         silent_s = BEAT_S + (self._alone_until_ns - self._alone_since_ns) / NS_PER_S + RETURN_S
         if silent_s > TTL_S + self.application.grace_s:
             self._away_until_ns = self._alone_until_ns
+        if silent_s > TTL_S + self._wait_s + self.application.grace_s:
+            self._given_up_until_ns = self._alone_until_ns
 
     def terminate(self) -> None:
         """What a handler of SIGTERM does: take no more jobs, and close the session under those that run."""
@@ -286,7 +296,9 @@ class Program:
 
         def is_excused() -> bool:
             is_lost, is_missing = lease.lost.is_set(), token in oracle.lost_tokens
-            was_away = (self._away_until_ns if resumes else self._alone_until_ns) >= asked_ns
+            had_stream = lease.session_id in self.application.leases.attached
+            away_until_ns = self._given_up_until_ns if had_stream else self._away_until_ns
+            was_away = (away_until_ns if resumes else self._alone_until_ns) >= asked_ns
             if was_away or ((session or lease.session_id) in self.ended_sessions and (is_lost or lease.in_doubt)):
                 return True
             if is_missing and is_lost and not resumes:
