@@ -41,6 +41,26 @@ MUTANTS = {
         lambda *_: True,
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
+    "the-kernel-is-not-asked": (
+        "cluster.handlers.file.uses.is_locked",
+        lambda *_: False,
+        "integration/cleanup/test_file_uses.py::test_i18_locked_thing_is_not_observed",
+    ),
+    "a-block-takes-no-lock": (
+        "base.in_use.Lock.take",
+        lambda _: None,
+        "integration/temporary/test_blocks.py::test_i18_block_locks_its_thing",
+    ),
+    "what-is-still-written-goes": (
+        "cluster.handlers.file.uses._changed_s",
+        lambda *_: 0.0,
+        "integration/cleanup/test_file_uses.py::test_i18_change_anywhere_within_is_a_use",
+    ),
+    "a-death-asks-for-no-quiet": (
+        "cluster.machine.witnesses.note_death",
+        lambda *_: None,
+        "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
+    ),
     "replacements-keep-the-brake-off": (
         "cluster.machine.departures.newcomers",
         lambda *_: 0,

@@ -88,9 +88,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
     sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
     grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
-    silence_wait: Annotated[
-        int | None, duration(help="How long a holder that is silent, and has not exited, is waited for.")
-    ] = None,
+    silence_wait: Annotated[int | None, duration(help="How long a silent holder is waited for. 0: not at all.")] = None,
     attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,

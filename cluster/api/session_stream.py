@@ -28,8 +28,6 @@ PROBE_S = 0.1
 PROBE_EVERY_S = 1.0
 """A proxy may notice that a client was killed only when it passes on a response. So one comes shortly before each
 renewal, but so rarely that an hour's responses fit into the client's window."""
-EARLY_PROBE_SHARE = 0.8
-"""Another comes after this share of the time in which a close shows an exit. By then a heartbeat should have come."""
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
 DENIED_S_MAX = 60.0
@@ -67,8 +65,7 @@ async def _serve(
         elif loop.time() > allowed_s + DENIED_S_MAX:
             await access.authorize(call, request)
         probes = due_in_ms <= 0 and loop.time() >= probe_at_s
-        late_s = stream.heard_s + EARLY_PROBE_SHARE * stream.on_time_s
-        if probes or loop.time() >= respond_at_s or responded_s < late_s <= loop.time():
+        if probes or loop.time() >= min(respond_at_s, stream.probe_s(responded_s)):
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
             yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
@@ -82,8 +79,7 @@ async def _serve(
             wait_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
             with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
                 await _renew(call, request)
-        wake_at_s = min(respond_at_s, late_s) if late_s > responded_s else respond_at_s
-        await asyncio.sleep(min(wait_s, wake_at_s - loop.time()))
+        await asyncio.sleep(min(wait_s, min(respond_at_s, stream.probe_s(responded_s)) - loop.time()))
 
 
 async def _due_in_ms(call: Call, stream: Watched) -> int | None:

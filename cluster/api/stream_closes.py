@@ -22,6 +22,8 @@ from garbagetruck.cluster.machine.operations import NoteStreamClosed
 PING_TIMEOUT_MS = 25_000
 SILENCE_S_MAX = 21.0
 """Safely below that timeout, and above the longest pause between the heartbeats of a session with a stream."""
+FIRST_PROBE_SHARE, NEXT_PROBE_SHARE = 0.75, 0.06
+"""Of the time in which a close shows an exit. HAProxy notices a kill only when it passes on the second response."""
 SETTLE_S_MAX = 1.0
 """A close is reported at once, and again after this time: the program's last calls may have renewed the session."""
 TIMEOUT_S = 3.0
@@ -45,6 +47,11 @@ class Watched:
     def on_time_s(self) -> float:
         """For how long after a heartbeat a close shows an exit."""
         return min(self.ttl_s / 2, SILENCE_S_MAX)
+
+    def probe_s(self, responded_s: float) -> float:
+        """When a response is due that lets a proxy notice a kill in time. Infinite once it is too late for that."""
+        due_s = max(self.heard_s + FIRST_PROBE_SHARE * self.on_time_s, responded_s + NEXT_PROBE_SHARE * self.on_time_s)
+        return due_s if due_s < self.heard_s + self.on_time_s else inf
 
     def look(self, view: ReadView) -> None:
         now_s, heard_ms = asyncio.get_running_loop().time(), view.machine.session_heard_ms(self.session_id)

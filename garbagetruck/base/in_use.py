@@ -13,7 +13,7 @@ import struct
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from garbagetruck.base.mounts import views
@@ -49,6 +49,7 @@ class _IdFile:
     """The open blocks of a root share one descriptor, which is closed with the last of them."""
 
     def __init__(self, name: str) -> None:
+        _watch_forks()
         self.descriptor, self.pid = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.getpid()
         os.set_inheritable(self.descriptor, True)
         mark = os.lseek(self.descriptor, 1 + int.from_bytes(os.urandom(3)), os.SEEK_SET)
@@ -63,7 +64,11 @@ def _close(descriptor: int, mark: int) -> None:
 
 
 _FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
-if IS_LINUX:  # a child inherits the locks of this moment, and no later ones
+
+
+@cache
+def _watch_forks() -> None:
+    """A child inherits the locks of that moment, and no later ones. An import must change nothing, so this is late."""
     os.register_at_fork(before=_FILES.clear, after_in_parent=_FILES.clear, after_in_child=_FILES.clear)
 
 

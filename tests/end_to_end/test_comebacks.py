@@ -46,6 +46,7 @@ class Cluster:
         self.api, self.patch, self.machine = api, patch, api.gateway.machine
         self.log = MachineDriver(self.machine, at_ms=api.gateway.clock_ms, epoch=1)
         self.log.settings()
+        self.log.wait_for_silence(0)
         self.low_on_space = self.low_on_memory = frozenset()
         self.queue_bounds = QueueSection()
         self.lose_answers = []

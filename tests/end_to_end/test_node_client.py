@@ -7,6 +7,7 @@ import os
 import subprocess
 from collections import Counter
 from contextlib import asynccontextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import grpc
@@ -17,6 +18,7 @@ from garbagetruck.cluster.access.issuing import make_api, make_authority, write
 from garbagetruck.v1 import access_pb2, event_pb2, lease_pb2, resource_pb2, session_pb2, temporary_pb2, worker_pb2
 from tests.programs import program
 from tests.support.waiting import eventually
+from tests.unit.client import restorable
 from tests.unit.client.fake_cluster import FILES, Node, _Scripted, abort, acquired, hang, nodes, refusal, unavailable
 from tests.unit.client.restorable import Cluster
 
@@ -198,7 +200,7 @@ async def attaching(script):
     """`async with attaching(ttl_ms) as node` runs SESSIONS. `node.streams` holds the open streams."""
 
     @asynccontextmanager
-    async def run(ttl_ms, *, level=10, resume=True, answer=None, valid_for_ms=3_600_000, **given):
+    async def run(ttl_ms, *, level=10, resume=True, answer=None, valid_for_ms=3_600_000, warning=None, **given):
         header, seen = {"feature_level": level}, asyncio.Event()
 
         async def stream(request, context):
@@ -229,9 +231,42 @@ async def attaching(script):
                 yield node
             finally:
                 seen.set()
-                assert await running == ([], "")
+                said, warnings = await running
+                assert (said, warnings.count(warning) == 1 if warning else not warnings) == ([], True), warnings
 
     return run
+
+
+@pytest.mark.long
+async def test_streams_that_keep_ending_cause_one_warning(attaching):
+    async def cut_short(request, context):
+        yield session_pb2.AttachSessionResponse(valid_for_ms=60_000)
+        await asyncio.sleep(1.1)
+
+    async with attaching(3_600_000, answer=cut_short, warning="its streams keep ending") as node:
+        await eventually(lambda: len(node.requests("AttachSession")) > 5)
+
+
+@pytest.mark.long
+async def test_i18_refusal_of_another_cluster_is_not_believed(script):
+    body = """
+        const truck = await connect(given.addresses), session = await truck.session({ ttlMs: 10000 });
+        await session.acquire("a");
+        await truck.close();
+    """
+    ours, other = restorable.Cluster(), restorable.Cluster(cluster_id="another")
+
+    async def open_and_retire(request, context, node):
+        other.serve(node)
+        return await ours._OpenSession(request, context)
+
+    async with nodes(2) as running:
+        for node in running:
+            ours.serve(node)
+            node.answer("OpenSession", partial(open_and_retire, node=node))
+        await script(body, addresses=[node.address for node in running])
+        assert all(node.requests("Acquire") for node in running)
+        assert len(ours.acquired) == 1
 
 
 @pytest.mark.long
@@ -270,7 +305,7 @@ async def test_session_works_without_a_stream(attaching, case):
         yield await hang(request, context)
 
     how, attempts = {
-        "refused": ({"answer": unavailable("OVERLOADED")}, 1),
+        "refused": ({"answer": unavailable("OVERLOADED"), "warning": "raise api.streams_max"}, 1),
         "silent": ({"answer": silent}, 1),
         "old cluster": ({"level": 9}, 0),
         "without resume": ({"resume": False}, 0),

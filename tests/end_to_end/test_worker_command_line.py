@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from garbagetruck.base.hosts import HOST_FILE, ensure_host_id, host_id
+from garbagetruck.base.in_use import Lock
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
 from tests.support.waiting import until
@@ -118,6 +119,17 @@ def test_files_are_removed_on_their_host(run, start, root):
     assert (listed["host"], listed["fences"], listed["grant"]) == (host, True, None)
     run(f"lease acquire own --ttl 1s --root {root} --cleanup host:path={HOST_FILE}", exits=1)
     assert "serves the handler 'host'" in run(f"worker disks --root {root}", exits=1)[1]
+
+
+def test_i18_worker_asks_the_kernel(run, start, root):
+    start("host", "--root", "scratch")
+    (root / "used").touch()
+    (lock := Lock(str(root / HOST_FILE), ["used"])).take()
+    orphan(run, "used", "host:path=used", "--root", str(root))
+    until(lambda: outcome(run, "used") == "not_yet")
+    assert "cleanup now" in run("resource explain used")[0]
+    lock.release()
+    until(lambda: outcome(run, "used") == "deleted")
 
 
 def test_i13_a_replaced_root_is_never_already_gone(run, start, root):

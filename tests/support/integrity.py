@@ -82,6 +82,7 @@ def check_records(state: State) -> None:
     for key, answer in state.answers.items():
         assert not state.resources[key].leases, "what is leased was not asked about"
         assert answer.kind is AnswerKind.NOT_YET or state.resources[key].claims, "nobody has asked for it"
+    assert state.answers.locked == {key for key, answer in state.answers.items() if answer.is_locked}
     kinds = Counter(each.kind for each in state.answers.values())
     assert all(state.answers.count(kind) == kinds[kind] for kind in AnswerKind)
     assert all(count == 1 for count in targets.values())

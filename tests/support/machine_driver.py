@@ -431,6 +431,9 @@ class MachineDriver:
     ) -> None:
         accepted(self.one(self.setting(namespace, limits=limits, cleanup=cleanup, brake=brake)), Acknowledged)
 
+    def wait_for_silence(self, wait_ms: int, namespace: str = "") -> None:
+        accepted(self.one(replace(self.setting(namespace), given=(), silence_wait_ms=wait_ms)), Acknowledged)
+
     def budget_keeps(self, mib_max: int) -> None:
         accepted(self.one(SetLimits(self.at_ms, "", "operator", keeps_mib_max=mib_max)), Acknowledged)
 

@@ -87,7 +87,7 @@ class ProgramFaults:
         return lambda: self._network.conditions.cut.difference_update(answers)
 
     def silence(self, program: Program) -> Callable[[], None]:
-        """The program alone loses its network, or is stopped. Its streams time out, so only the silence wait is left."""
+        """The program alone loses its network, or is stopped. Its streams time out."""
         if program.troubled_until_ns > program.now_ns + PING_S * NS_PER_S:
             self._after(PING_S, partial(self._transport.reset_streams, program.name))
         return self._stop(program)

@@ -432,7 +432,7 @@ class CleanupNotice(_message.Message):
     SEVERITY_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
-    "no_worker", "not_yet", "contains_kept" or "finds_nothing". Later versions may add words.
+    "no_worker", "not_yet", "contains_kept", "silent" or "finds_nothing". Later versions may add words.
     """
     description: _builtins.str
     """The problem and its cause, for people."""

@@ -1049,7 +1049,8 @@ class Obstacle(_message.Message):
     "unknown_handler", "handler_disabled", "restored", "sweep", "dead_letter", "kept" (it became permanent), or
     "straggler" (an attempt from before the hold has failed, and may still delete the target);
     "fleet_brake", "breaker", "finished", "not_yet", "accepted" and "released" as in Cleanup.blocked_by.
-    "contains_kept": its target contains something that was kept. Later versions may add words.
+    "contains_kept": its target contains something that was kept.
+    "silent": a holder is silent, and is waited for. Later versions may add words.
     """
     description: _builtins.str
     """One sentence for people."""

@@ -14,6 +14,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck import Cleanup, Gone, InvalidArgument, PermissionDenied, take_over, temp_dir, temp_file, use
+from garbagetruck.base.in_use import is_locked
+from garbagetruck.base.roots import ID_FILE
 from garbagetruck.client import Limits
 from garbagetruck.client.shared import SHARED
 from garbagetruck.client.temporary.leasing import Leasing
@@ -607,3 +609,10 @@ async def test_i15_ticket_that_nobody_got_is_ended(admin, monkeypatch, failure):
     with take_over(ticket):
         pass
     goes(file)
+
+
+def test_i18_block_locks_its_thing(node):
+    with (node.files / ID_FILE).open() as id_file:
+        with garbagetruck.temp_dir(node.files) as work:
+            assert is_locked(id_file.fileno(), work.path.name)
+        assert not is_locked(id_file.fileno(), work.path.name)

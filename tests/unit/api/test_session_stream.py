@@ -1,6 +1,7 @@
 """`AttachSession`: a node renews an overdue session while its stream is open, and may do so."""
 
 import asyncio
+import math
 
 import grpc
 import pytest
@@ -61,6 +62,15 @@ async def test_response_comes_before_a_renewal(api):
     await eventually(lambda: left_ms(api, session) == TTL_MS)
     async with asyncio.timeout(session_stream.QUIET_S_MIN / 2):
         assert (await stream.read()).valid_for_ms
+
+
+async def test_two_responses_come_while_a_close_would_show_an_exit():
+    """HAProxy needs both to notice a kill."""
+    for ttl_s, beat_s in ((1, 1 / 3), (10, 10 / 3), (900, 15)):
+        stream = stream_closes.Watched("default", "session", "stream", ttl_s, heard_s=100.0)
+        first_s = stream.probe_s(responded_s=99.0)
+        assert 100 + beat_s < first_s < stream.probe_s(first_s) < 100 + stream.on_time_s
+        assert stream.probe_s(100 + stream.on_time_s) == math.inf
 
 
 async def test_stream_outlasts_an_election(api):
@@ -181,6 +191,7 @@ async def test_i1_close_after_a_long_silence_may_be_a_timeout(api, settle, monke
     """Cluster time stands still here, as in an outage."""
     assert min(each for key, each in OPTIONS.items() if "timeout" in key) > stream_closes.SILENCE_S_MAX * 1_000
     monkeypatch.setattr(stream_closes, "SILENCE_S_MAX", 0.05)
+    monkeypatch.setattr(stream_closes, "FIRST_PROBE_SHARE", 1.0)
     monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.06)
     _, stream = await attached(api, ttl_ms=3_600_000)
     await stream.read()

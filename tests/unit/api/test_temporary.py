@@ -17,7 +17,6 @@ from garbagetruck.cluster.api.errors import invalid_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import locate
 from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import CleanupSpec, HandlerStores, ReportResult, StoreRecord, Succession
 from garbagetruck.cluster.machine.operations import RecordStores, ReportCleanup
 from garbagetruck.cluster.machine.restoring import begin_incarnation
@@ -181,7 +180,7 @@ async def test_no_error_lists_the_prefixes_of_others(api, name):
         assert said.startswith("INVALID_ARGUMENT")
 
 
-@pytest.mark.parametrize("feature_level", [LEVEL_NEWEST - 1])
+@pytest.mark.parametrize("feature_level", [9])
 async def test_older_cluster_keeps_only_what_has_a_lease(api):
     api.bucket.objects.add("ours/named")
     async with api.admin.temp_file("s3://media/ours/") as file:

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from garbagetruck.client import Brake, connect
+from garbagetruck.client import Brake, CleanupSettings, connect
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.support.waiting import eventually
@@ -101,5 +101,6 @@ async def scene_of(clock, *, level=LEVEL_NEWEST, timeout=PATIENCE_S):
         stand(level=level) as api,
         connect(f"127.0.0.1:{api.port}", world=world(clock), timeout=timeout) as truck,
     ):
-        await truck.namespaces.set(brake=Brake(enabled=False))
+        cleanup = CleanupSettings(silence_wait_ms=0 if level >= 11 else None)  # so that a cut ends a session
+        await truck.namespaces.set(brake=Brake(enabled=False), cleanup=cleanup)
         yield Scene(api, truck, clock)

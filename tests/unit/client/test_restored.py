@@ -11,7 +11,7 @@ import pytest
 from garbagetruck.client import Cleanup, Session, Truck
 from garbagetruck.client.errors import LeaseNotFound, SessionLost, SessionNotFound
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeClock, Node, refusal, truck_of
+from tests.unit.client.fake_cluster import FakeClock, Node, nodes, refusal, truck_of
 from tests.unit.client.restorable import TTL_S, Cluster
 
 PATIENCE_S = 30.0
@@ -115,6 +115,19 @@ async def test_i1_foreign_or_unknown_cluster_loses_session(
     with pytest.raises(SessionLost):
         await hold()
     assert len(cluster.acquired) == 1
+
+
+async def test_i18_refusal_of_another_cluster_is_not_believed(clock: FakeClock) -> None:
+    """It may have got the address of a retired member."""
+    ours = Cluster()
+    async with nodes(2) as running, truck_of(running, clock) as truck:
+        for node in running:
+            ours.serve(node)
+        session = await truck.sessions.open(holder="h", ttl=10)
+        (retired,) = (node for node in running if node.requests("OpenSession"))
+        Cluster(cluster_id="another").serve(retired)
+        await truck.sessions.renew(session.id)
+        assert all(node.requests("RenewSession") for node in running)
 
 
 async def test_i1_locally_expired_session_stays_lost(cluster: Cluster, truck: Truck, clock: FakeClock) -> None:

@@ -11,6 +11,7 @@ from garbagetruck.client.errors import OutcomeUnknown
 from garbagetruck.cluster.api import server, session_stream
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.machine.operations import RenewSessions
+from garbagetruck.v1 import session_pb2
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token
 from tests.unit.api.stand import closed, stand
@@ -121,7 +122,19 @@ async def test_stream_follows_a_new_token(tmp_path, clock):
         await eventually(lambda: [each.rights.grant.name for each in streams(api)] == ["new"])
 
 
-async def test_refused_stream_is_rarely_tried_again(clock, monkeypatch):
+async def test_streams_that_keep_ending_cause_one_warning(scene, monkeypatch, caplog):
+    monkeypatch.setattr("garbagetruck.client.session.stream.HEALTHY_S_MIN", 0.0)
+    monkeypatch.setattr(session_stream, "_serve", _one_response)
+    async with scene.session(resume=True):
+        await eventually(lambda: attempts(scene.api) > 10)
+    assert caplog.text.count("its streams keep ending") == 1
+
+
+async def _one_response(*_):
+    yield session_pb2.AttachSessionResponse(valid_for_ms=60_000)
+
+
+async def test_refused_stream_is_rarely_tried_again(clock, monkeypatch, caplog):
     monkeypatch.setattr("garbagetruck.client.session.stream.RETRY_S_MIN", 0.0)
     async with (
         stand(ApiLimits(streams_max=0)) as api,
@@ -131,6 +144,7 @@ async def test_refused_stream_is_rarely_tried_again(clock, monkeypatch):
         for name in "abc":
             await session.acquire(name)
         assert attempts(api) == 1
+    assert caplog.text.count("raise api.streams_max") == 1
 
 
 async def test_streams_leave_room_for_heartbeats(clock, monkeypatch):

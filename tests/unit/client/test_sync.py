@@ -43,6 +43,7 @@ NOT_FOR_USERS = {
     "attach",
     "register_anew",
     "note_release",
+    "call_close",
     "call_open",
     "call_renew",
     "abandon",

@@ -1,86 +1,14 @@
 """Replacements end a brake for holders that have exited, and never cost silent holders their things."""
 
 import pytest
-from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine import brakes
 from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.operations import NoteStreamClosed, ResumeCleanups
+from garbagetruck.cluster.machine.operations import ResumeCleanups
 from tests.support import integrity
 from tests.support.machine_driver import file
-from tests.unit.machine.fleets import BEAT_MS, BRAKE, TTL_MS, Fleet
-
-MINUTE_MS = 60_000
-STREAM_OUTLASTS_CUT_MS = 27_000
-
-
-class Pods(Fleet):
-    """Services with streams, under the default brakes. Those in `running` renew."""
-
-    WAITS = False
-    """Without a silence wait the brakes decide at once."""
-
-    def __init__(self, count, *, namespaces=1, grace_ms=2_000, **more):
-        self.running, self.cut_at_ms = set(), {}
-        super().__init__(0, namespaces=namespaces, grace_ms=grace_ms, **more)
-        self.set_brake()
-        if not self.WAITS and self.log.machine.features.silence_waits:
-            self.wait(0)
-        self.start(*range(count))
-
-    def wait(self, wait_ms):
-        for name in self.places:
-            self.log.one(replace(self.log.setting(name), given=(), silence_wait_ms=wait_ms))
-
-    def start(self, *numbers, has_stream=True, **how):
-        for number in numbers:
-            self.log.advance(10)
-            self.join(number, **how)
-            self.running.add(number)
-            if has_stream:
-                self.attach(number)
-
-    def attach(self, number, stream_id="first"):
-        self.log.namespace, session = self.sessions[number]
-        self.log.one(replace(self.log.heartbeat(session), stream_id=stream_id))
-
-    def closing(self, number):
-        namespace, session = self.sessions[number]
-        return NoteStreamClosed(self.log.at_ms, namespace, session, "first", self.log.machine.session_heard_ms(session))
-
-    def kill(self, *numbers):
-        for number in numbers:
-            self.running.remove(number)
-            self.log.one(self.closing(number))
-
-    def cut(self, *numbers):
-        self.running -= set(numbers)
-        self.cut_at_ms |= dict.fromkeys(numbers, self.log.at_ms)
-
-    def run(self, span_ms):
-        for _ in range(0, span_ms, BEAT_MS):
-            self.live(BEAT_MS, *self.running)
-            for number, at_ms in self.cut_at_ms.items():
-                if self.log.at_ms < at_ms + STREAM_OUTLASTS_CUT_MS:
-                    self.log.namespace, session = self.sessions[number]
-                    self.log.one(self.log.streaming(session))
-
-    def replace(self, count, when, *, killed=(), cut=(), **how):
-        new = range(100, 100 + count)
-        self.run(2 * BEAT_MS)
-        if when == "before":
-            self.start(*new, **how)
-        self.kill(*killed)
-        self.cut(*cut)
-        if when != "before":
-            self.run(BEAT_MS if when == "just after" else 3 * MINUTE_MS)
-            self.start(*new, **how)
-        self.run(2 * MINUTE_MS)
-        integrity.check(self.log.machine)
-
-    def is_braked(self):
-        return bool(self.log.machine.summary().braked) or self.seen().engaged
+from tests.unit.machine.fleets import BEAT_MS, BRAKE, MINUTE_MS, TTL_MS, Pods
 
 
 def things(numbers):

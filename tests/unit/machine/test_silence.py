@@ -10,8 +10,7 @@ from garbagetruck.cluster.machine.operations import CloseSession, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.support import integrity
 from tests.support.machine_driver import refused
-from tests.unit.machine.fleets import TTL_MS
-from tests.unit.machine.test_departures import MINUTE_MS, Pods
+from tests.unit.machine.fleets import MINUTE_MS, TTL_MS, Pods
 
 HOUR_MS = 60 * MINUTE_MS
 

@@ -365,7 +365,8 @@ class Walker:
         asked = self.claim()
         assert isinstance(asked, ClaimCleanup)
         again_in_ms = self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000))
-        return PostponeCleanup(asked.namespace, asked.resource, asked.generation, asked.revision, "unpaid", again_in_ms)
+        seen = (asked.namespace, asked.resource, asked.generation, asked.revision)
+        return self.or_newer(PostponeCleanup(*seen, "unpaid", again_in_ms), is_locked=True)
 
     def keep_cleanup(self) -> Operation:
         asked = self.claim()
@@ -462,7 +463,7 @@ class Walker:
         braking, revision = self.rng.choice((BRAKE, BRAKE, NO_BRAKE)), self.rng.choice((0, 0, 0, 2))
         given = self.rng.choice((None, None, (), ("cleanup.grace_ms_min",), ("brake.enabled", "limits.leases_max")))
         asked = SetNamespace(self.at_ms, name, self.request_id(), "op", LIMITS, cleanup, braking, revision, given)
-        return self.or_newer(asked, brake_wait_ms_max=5_000)
+        return self.or_newer(self.or_newer(asked, brake_wait_ms_max=5_000), silence_wait_ms=self.rng.choice((0, 3_000)))
 
     def set_bounds(self) -> Operation:
         budget, requests_max = self.rng.choice((1, 2, 100)), self.rng.choice((2, 6))

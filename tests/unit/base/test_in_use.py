@@ -1,0 +1,43 @@
+"""Who has the lock of a block after a fork."""
+
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import os, sys
+from garbagetruck.base.in_use import Lock, is_locked
+
+def lock(path):
+    (taken := Lock(sys.argv[1], [path])).take()
+    return taken
+
+def locked():
+    with open(sys.argv[1]) as file:
+        return [path for path in ("early", "late") if is_locked(file.fileno(), path)]
+
+reading, writing = os.pipe()
+early = lock("early")
+{}
+"""
+WAITING_CHILD = "if not os.fork():\n    os.close(writing); os.read(reading, 1); os._exit(0)\n"
+CASES = {
+    "child_never_unlocks": ("if not os.fork():\n    early.release(); os._exit(0)\nos.wait()", ["early"]),
+    "parent_unlocks_for_its_child": (f"{WAITING_CHILD}early.release()", []),
+    "exiting_parent_leaves_it": (f"{WAITING_CHILD}early.release(is_exit=True)", ["early"]),
+    "exit_without_a_child_unlocks": ("early.release(is_exit=True)", []),
+    "child_lacks_later_locks": (f"{WAITING_CHILD}late = lock('late'); del early, late", ["early"]),
+    "reused_descriptor_stays_open": (
+        "if os.fork():\n    os.wait(); os._exit(0)\nos.closerange(writing + 1, 99); late = lock('late'); early.release()",
+        ["early", "late"],
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_lock_after_fork(tmp_path, case):
+    (tmp_path / "id").touch()
+    steps, expected = CASES[case]
+    command = [sys.executable, "-c", PROGRAM.format(f"{steps}\nprint(locked())"), tmp_path / "id"]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip() == str(expected)

@@ -1,0 +1,70 @@
+"""When a handler has to ask its store whether a thing is in use (I18)."""
+
+import pytest
+from msgspec.structs import replace
+
+from garbagetruck.cluster import notices
+from garbagetruck.cluster.machine.operations import OperatorVerdict
+from tests.support import integrity
+from tests.support.machine_driver import MachineDriver, file
+
+DRAWN = "tmp/gt0abcdefghijklm"
+MINUTE_MS = 60_000
+
+
+def orphaned(name=DRAWN, ttl_ms=30_000, *, level=11, renewed=True):
+    log = MachineDriver().begin(level=level)
+    log.lease(name, ttl_ms=ttl_ms, cleanup=file(name), renewed=renewed)
+    log.advance(ttl_ms + 2)
+    return log
+
+
+def asked(log, name=DRAWN):
+    return log.machine.quiet_ms(log.resource(name))
+
+
+@pytest.mark.parametrize(("ttl_ms", "quiet_ms"), [(3_000, 3_000), (30_000, 10_000)])
+def test_i18_thing_of_a_dead_holder_must_be_quiet(ttl_ms, quiet_ms):
+    assert asked(orphaned(ttl_ms=ttl_ms)) == quiet_ms
+
+
+def test_only_the_lock_counts_for_other_things():
+    assert asked(orphaned("named"), "named") == asked(orphaned(renewed=False)) == asked(orphaned(level=10)) == 0
+    log = orphaned()
+    log.release(log.lease(DRAWN, renewed=True).id)
+    assert asked(log) == 0
+
+
+def test_wait_for_quiet_ends_with_the_silence_wait():
+    log = orphaned()
+    log.one(log.postponing(DRAWN, again_in_ms=1_000))
+    log.advance(59 * MINUTE_MS)
+    log.one(log.postponing(DRAWN, again_in_ms=1_000))
+    assert asked(log) == 10_000
+    log.advance(2 * MINUTE_MS)
+    assert asked(log) == 0
+
+
+def test_i18_operator_overrules_the_witnesses():
+    log = orphaned()
+    log.one(log.settling(OperatorVerdict.NOW, DRAWN))
+    log.one(log.revoking(log.lease("other", cleanup=file("other")).id))
+    assert asked(log) is asked(log, "other") is None
+
+
+def test_i18_status_names_a_lock_after_ten_minutes():
+    def commands(*, may_name=True):
+        found = notices.held_back(log.machine, log.at_ms, {}, (), may_name=lambda _: may_name)
+        return [(DRAWN in each.description, each.go_on) for each in found if "still locked" in each.description]
+
+    log = orphaned()
+    log.one(replace(log.postponing(DRAWN), is_locked=True))
+    log.advance(9 * MINUTE_MS)
+    assert commands() == []
+    log.advance(2 * MINUTE_MS)
+    log.machine = integrity.restored(log.machine)
+    assert commands() == [(True, f"garbagetruck cleanup now -n default --reason 'not in use' {DRAWN}")]
+    assert commands(may_name=False) == [(False, "")]
+    log.lease(DRAWN)
+    assert commands() == []
+    integrity.check(log.machine)
