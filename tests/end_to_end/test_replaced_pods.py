@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 import garbagetruck
+from garbagetruck.client import CleanupSettings
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.hosts.relay import Relay
 from tests.hosts.site import Site
@@ -31,7 +32,8 @@ FIVE_MINUTES_S = 300
 CHECK_AND_WAIT_S = 75
 """A brake that took its holders for replaced would have let go by then."""
 BLOCK = """
-import garbagetruck, signal, sys
+import garbagetruck, garbagetruck.base.in_use, signal, sys
+garbagetruck.base.in_use.is_local = lambda *_: False  # a lock would hide a brake that fails
 with garbagetruck.temp_dir(ttl=int(sys.argv[1])):
     signal.pause()
 """
@@ -107,8 +109,7 @@ def test_i1_pods_that_are_cut_off_and_replaced_lose_nothing(tmp_path, commands, 
     ):
         old = pods.start(commands, network.address)
         with garbagetruck.connect_sync(cluster.endpoints, timeout=30) as operator:
-            for each in operator.sessions.list() if ttl_s > 10 else ():  # or they expire too far apart for a brake
-                operator.sessions.renew(each.id)
+            operator.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0))  # so the brake decides at once
         network.state = "dropped"
         pods.start(commands, cluster.endpoints)
         until_notice(cluster, f"{len(old)} silent holders")

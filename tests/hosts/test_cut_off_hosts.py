@@ -1,6 +1,6 @@
 """Ten hosts that are cut off together lose nothing, however their streams end.
 
-Each case has a cluster with the default brakes, TTL and grace. The cases run side by side.
+Each case has a cluster with the default brakes, TTL and grace, and without a silence wait. The cases run side by side.
 """
 
 from contextlib import ExitStack
@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 import garbagetruck
+from garbagetruck.client import CleanupSettings
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.hosts.holders import GRACE_S, TTL_S, Holder, finish, haproxy
 from tests.hosts.relay import Relay
@@ -45,6 +46,7 @@ def hosts_with_sessions(operator):
 def cut_off(cluster, folder, fates):
     with ExitStack() as stack:
         operator = stack.enter_context(garbagetruck.connect_sync(cluster.endpoints, timeout=30))
+        operator.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0))
         proxy = haproxy(stack.enter_context(Site(cluster, folder / "proxy")), "http")
         relays, holders = {}, []
         for name, fate in fates.items():

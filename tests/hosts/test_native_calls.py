@@ -4,6 +4,8 @@ import signal
 
 import pytest
 
+import garbagetruck
+from garbagetruck.client import Brake, CleanupSettings
 from tests.hosts.holders import DELETED, GRACE_S, TTL_S, Holder, finish, haproxy
 from tests.hosts.side_by_side import side_by_side
 from tests.support.waiting import until
@@ -41,9 +43,13 @@ def end_during_call(site, route, signal_name):
 
 
 @pytest.fixture(scope="module")
-def outcome(request, new_site):
+def outcome(request, unbraked, new_site):
+    with garbagetruck.connect_sync(unbraked.endpoints, timeout=30) as operator:  # so only the stream protects
+        operator.namespaces.set("hasty", cleanup=CleanupSettings(silence_wait_ms=0), brake=Brake(enabled=False))
+
     def run(**case):
         with new_site() as site:
+            site.variables["GARBAGETRUCK_NAMESPACE"] = "hasty"
             return (outlast_call if "how" in case else end_during_call)(site, **case)
 
     with side_by_side(request, run) as outcome_of:

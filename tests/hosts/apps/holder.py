@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 import garbagetruck
+from garbagetruck.base import in_use
 from tests.hosts.apps.jobs import hold_gil_at, wait_at
 
 IDLE_S = 28
@@ -14,6 +15,7 @@ IDLE_S = 28
 if __name__ == "__main__":
     how, host_name = sys.argv[1:]
     socket.gethostname = lambda: host_name
+    in_use.is_local = lambda *_: False  # a lock would hide a lease that has ended
     if how == "idle_before_block":
         with garbagetruck.temp_file():
             pass
