@@ -339,9 +339,9 @@ def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             yield Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=rank)
         for each in some[:SILENCES_SHOWN_MAX]:
             text = (
-                f"{each.holder} in namespace {name} has been silent for {format_remaining(clock_ms - each.heard_ms)}, and"
-                f" keeps its leases, because it may be stopped or cut off{_ends(each.until_ms, clock_ms)}; go on only"
-                " if it is dead"
+                f"{each.holder} in namespace {name} has been silent for {format_remaining(clock_ms - each.heard_ms)}"
+                f" in {counted(len(each.session_ids), 'session')}, whose leases stay, because it may be stopped or cut"
+                f" off{_ends(each.until_ms, clock_ms)}; go on only if those programs are dead"
             )
             go_on = f"garbagetruck session close -n {name} {' '.join(each.session_ids[:SESSIONS_NAMED_MAX])}"
             of_holder = f"{look} --holder={shlex.quote(each.holder)}"

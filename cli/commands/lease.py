@@ -530,4 +530,4 @@ def close_session(
         return total
 
     if call(invocation, work) and on_behalf:
-        note(CLEANUP_WAITS)
+        note(f"unless it was silent for its whole TTL, {CLEANUP_WAITS}")

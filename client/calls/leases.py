@@ -259,7 +259,7 @@ class Leases(ShortTracebacks):
         For one lease, raises `LeaseNotFound`, or `LeaseEnded` if it had expired. For many, returns None or the
         exception for each, in order.
         """
-        if isinstance(leases, One) and reason:  # only the batch has this field
+        if isinstance(leases, One) and (reason or on_behalf):  # only the batch has a reason and an actor
             (error,) = await self.release(
                 (leases,), keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
             )
@@ -270,8 +270,8 @@ class Leases(ShortTracebacks):
         if isinstance(leases, One):
             lease_id = lease_id_of(leases)
             with self._held.noting_loss(lease_id):
-                await self._calls.release(lease_id, timeout, keep_resource=keep_resource, on_behalf=on_behalf)
-            self._held.note_release(lease_id, None, on_behalf=on_behalf)
+                await self._calls.release(lease_id, timeout, keep_resource=keep_resource)
+            self._held.note_release(lease_id, None)
             if keep_resource:
                 self._note_keep(leases, incarnation)
             return None
@@ -613,10 +613,9 @@ class LeaseCalls(Service):
         timeout: float | None,
         *,
         keep_resource: bool,
-        on_behalf: bool = False,
         moved_away: bool = False,
     ) -> None:
-        options = (("keep_resource", keep_resource), ("on_behalf", on_behalf), ("moved_away", moved_away))
+        options = (("keep_resource", keep_resource), ("moved_away", moved_away))
         await send(self._caller, RELEASE, lease_id, timeout, options, alone=not lease_id)
 
     async def release_many(
@@ -627,6 +626,7 @@ class LeaseCalls(Service):
         keep_resource: bool = False,
         on_behalf: bool = False,
         reason: str = "",
+        is_own: bool = False,
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRelease,
@@ -636,7 +636,7 @@ class LeaseCalls(Service):
             keep_resource=keep_resource,
             on_behalf=on_behalf,
             reason=reason,
-            actor=user_at_host() if on_behalf else "",
+            actor=user_at_host() if on_behalf and not is_own else "",
         )
 
     async def release_acquires(

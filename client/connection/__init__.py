@@ -301,6 +301,7 @@ class Connection:
         self._endpoints = Endpoints(addresses, world, credentials)
         self.members = Members(self._endpoints, addresses, credentials)
         self._credentials = credentials
+        self._foreign: set[str] = set()
         self._portal = Portal(self._endpoints) if world.own_thread else None
         self.world = world
         self._prefer_leader = prefer_leader
@@ -505,13 +506,12 @@ class Connection:
             except grpc.aio.AioRpcError as failed:
                 error = error_of_call(failed)
                 former = self._error_if_superseded(endpoint, incarnation_of_refusal(error))
+                former = former or self._error_if_foreign(endpoint, incarnation_of_refusal(error), failures)
                 error, failure = (error, failed) if former is None else (former, None)
             # If an attempt was applied, the cluster may have forgotten its request id. A retry would apply it twice.
             unknown = mutates and attempts.uncertain_since_ns is not None
             stale = isinstance(error, RequestTooOld) and not unknown
             stale |= error.reason in BY_GRANTS and self._endpoints.retire(endpoint)
-            # The address of a retired member may serve another cluster by now, which knows none of our sessions.
-            stale |= self.incarnation.is_foreign(incarnation_of_refusal(error)) and failures + 1 < len(self._endpoints)
             if failure is not None and not (stale or is_repeatable(failure)):
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
@@ -693,6 +693,15 @@ class Connection:
             f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, and a later one"
             " has answered before: stop that node"
         )
+
+    def _error_if_foreign(self, endpoint: Endpoint, incarnation: Incarnation, failures: int) -> Unavailable | None:
+        """A retired member's address may serve another cluster. Its refusal counts once all given addresses do so."""
+        if not self.incarnation.is_foreign(incarnation):
+            return None
+        self._foreign.add(endpoint.address)
+        count = len(self._endpoints)
+        is_replaced = len(self._foreign) >= count - len(self._endpoints.learned) and failures + 1 >= count
+        return None if is_replaced else Unavailable(f"{endpoint.address} {NO_MEMBER}")
 
     def _move_on(self, endpoint: Endpoint, error: GarbageTruckError, backoff: CallBackoff, failures: int) -> float:
         """Choose the node for the next attempt. Return the seconds to wait before it."""

@@ -13,8 +13,9 @@ const UNANSWERED_MS_MAX = 10_000;
 const REFUSED_PAUSE_MS = 30_000;
 const NO_ROOM_PAUSE_MS = 300_000; // thousands of sessions may be waiting for room at a node
 const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
-const SHORT_MS_MAX = 600_000;
-const SHORT_STREAMS_MAX = 4; // if so many in a row end within that time, something on the way limits their duration
+const HEARTBEAT_MS_MAX = 7000; // at any TTL, because only then can a node tell an exit from a cut
+const ALIKE_MS = 500;
+const ALIKE_STREAMS_MAX = 3; // if so many in a row last equally long, something on the way limits their duration
 const REFUSED = "it has no stream, so its things go after its TTL if this program is stopped or cut off";
 const CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession";
 
@@ -40,7 +41,8 @@ class Attachment {
   #latest;
   #counting;
   #isClosed = false;
-  #shortStreams = 0;
+  #alikeStreams = 0;
+  #lastedMs = 0;
   #warned = new Set();
 
   constructor(onBreak) {
@@ -65,8 +67,8 @@ class Attachment {
     const how = { chosen: client, signal, firstMsMax: SILENCE_MS_MAX, silenceMsMax: SILENCE_MS_MAX };
     let pauseMs = 0;
     try {
-      const responses = way.stream("SessionService.AttachSession", { sessionId: stream.sessionId }, how);
-      for await (const { validForMs } of responses) {
+      const request = { sessionId: stream.sessionId, heartbeatMs: HEARTBEAT_MS_MAX };
+      for await (const { validForMs } of way.stream("SessionService.AttachSession", request, how)) {
         if (signal.aborted) break;
         if (this.#counting !== stream) this.#counting?.cancel.abort();
         this.#counting = stream;
@@ -82,8 +84,9 @@ class Attachment {
     if (pauseMs === NO_ROOM_PAUSE_MS) this.#warn(stream, `${REFUSED}: the node has no room; raise api.streams_max`);
     const lastedMs = performance.now() - openedMs;
     if (signal.aborted || lastedMs <= LASTING_MS_MIN) return;
-    if (this.#counting === stream) this.#shortStreams = lastedMs < SHORT_MS_MAX ? this.#shortStreams + 1 : 0;
-    if (this.#shortStreams >= SHORT_STREAMS_MAX) this.#warn(stream, CUT_SHORT);
+    const isAlike = this.#counting === stream && Math.abs(lastedMs - this.#lastedMs) < ALIKE_MS;
+    [this.#alikeStreams, this.#lastedMs] = [isAlike ? this.#alikeStreams + 1 : 1, lastedMs];
+    if (this.#alikeStreams >= ALIKE_STREAMS_MAX) this.#warn(stream, CUT_SHORT);
     this.#onBreak();
   }
 
@@ -98,4 +101,4 @@ class Attachment {
   }
 }
 
-module.exports = { Attachment };
+module.exports = { Attachment, HEARTBEAT_MS_MAX };

@@ -298,15 +298,14 @@ class Connection {
         [sent, isOutdated] = [now(), endpoint.isOutdated];
         const answer = await endpoint.send(pathOf(method), bytes, this.#metadata(), until + waitMs, signal);
         return { message: this.#messageOf(endpoint, method, answer), sent, firstSent: uncertain ?? sent };
-      } catch (error) {
+      } catch (failure) {
         signal?.throwIfAborted();
+        const error = this.#isForeign(endpoint, failure.metadata, failures) ? noMember(endpoint) : failure;
         const isTooOld = error.reason === "REQUEST_TOO_OLD";
         if (isDenied(error) && endpoint.isOutdated) endpoint.reset();
-        // The address of a retired member may serve another cluster by now, which knows none of our sessions.
-        const isForeign = this.#isForeign(error.metadata) && failures < this.#endpoints.length;
         // Each node has its own grants file, so another one may accept the next call.
-        if (error.kind !== "refused" || isTooOld || isForeign || isDenied(error)) this.#failed(endpoint);
-        if (!(error.kind === "unavailable" || isTooOld || isForeign || (isDenied(error) && isOutdated))) {
+        if (error.kind !== "refused" || isTooOld || isDenied(error)) this.#failed(endpoint);
+        if (!(error.kind === "unavailable" || isTooOld || (isDenied(error) && isOutdated))) {
           throw finalError(error, uncertain);
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
@@ -413,8 +412,11 @@ class Connection {
     return message;
   }
 
-  #isForeign(origin) {
-    return Boolean(this.#latest && clusterOf(origin)) && !isSameCluster(origin, this.#latest);
+  /** A retired member's address may serve another cluster. Its refusal counts once all given addresses do so. */
+  #isForeign(endpoint, origin, failures) {
+    if (!(this.#latest && clusterOf(origin)) || isSameCluster(origin, this.#latest)) return false;
+    endpoint.wasForeign = true;
+    return failures < this.#endpoints.length || this.#endpoints.some((each) => !each.isLearned && !each.wasForeign);
   }
 
   /** Ask the leader next. Until its endpoint is known, try those that have not answered yet. */

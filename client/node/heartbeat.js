@@ -9,7 +9,7 @@
 
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { Attachment } = require("./attachment");
+const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
 const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
@@ -19,7 +19,6 @@ const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 
 const BEAT_SHARE_MIN = 0.28; // heartbeats are a random share of the TTL apart, which leaves time for two more tries
 const BEAT_SHARE_MAX = 1 / 3;
-const SHOWING_TTL_MS_MAX = 45_000; // only if a session beats as often as with this TTL does its stream show an exit
 const ATTEMPT_SHARE = 1 / 6; // of the TTL, for one attempt of a heartbeat: there is time to leave a cut-off node
 const CHORE_SHARE = 0.15; // of the TTL, for finding leases that ended, and again for repeating releases
 const ATTACH_MS_MAX = 1000; // a new session waits this long for its stream, and never past its first heartbeat
@@ -291,7 +290,7 @@ class Heartbeat {
   /** Returns when the session is over, or nothing needs it any more. */
   async keepAlive() {
     const { ttlMs } = this.#record;
-    const pacedMs = this.#resume ? Math.min(ttlMs, SHOWING_TTL_MS_MAX) : ttlMs;
+    const pacedMs = this.#resume ? Math.min(ttlMs, HEARTBEAT_MS_MAX / BEAT_SHARE_MAX) : ttlMs;
     let failures = 0;
     while (this.#isNeeded) {
       const share = BEAT_SHARE_MIN + Math.random() * (BEAT_SHARE_MAX - BEAT_SHARE_MIN);

@@ -9,12 +9,11 @@ from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import SessionState, Step
+from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 
 BEAT_SHARE_MIN = 0.28
 BEAT_SHARE_MAX = 1 / 3
 """Heartbeats are a random share of the TTL apart, between these two. That leaves time for two more tries."""
-SHOWING_TTL_S_MAX = 45.0
-"""A session with a stream beats as if its TTL were at most this. Only then does the stream's close show an exit."""
 RETRY_SHARE_MAX = 0.1
 """A failed heartbeat is repeated within this share of the TTL, so that it reaches a recovered cluster in time."""
 
@@ -38,7 +37,7 @@ async def keep_alive(state: SessionState, registration: Registration, random: Ra
 
 async def _pause(state: SessionState, random: Random) -> None:
     """Sleep until the next heartbeat is due."""
-    paced_s = min(state.ttl, SHOWING_TTL_S_MAX) if state.resumes else state.ttl
+    paced_s = min(state.ttl, HEARTBEAT_S_MAX / BEAT_SHARE_MAX) if state.resumes else state.ttl
     due_s = state.ttl - paced_s * random.uniform(BEAT_SHARE_MIN, BEAT_SHARE_MAX)
     while (early_s := state.heartbeat_deadline.remaining_s - due_s) > 0:  # noqa: ASYNC110 - timers ignore a suspend
         await asyncio.sleep(min(early_s, CLOCK_CHECK_S_MAX))

@@ -68,7 +68,7 @@ class LeakedLeases:
     async def release(self, within_s: float) -> None:
         """Try to release all, `within_s` seconds for each batch. Repeat it, one call at a time, until none is left."""
         for ids in batched(self.lease_ids, BATCH_ITEMS_MAX):
-            refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True))
+            refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True, is_own=True))
             over = {each for position, each in enumerate(ids) if is_over(refused.get(position))}
             self.lease_ids = [each for each in self.lease_ids if each not in over]
             self._released += ((each, False) for each in ids if each in over)

@@ -16,6 +16,8 @@ from garbagetruck.client.session.state import SessionState
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
 STREAMS_LEVEL = 10
+HEARTBEAT_S_MAX = 7
+"""A session with a stream beats this often at any TTL. Only then can a node tell its exit from a cut."""
 OPEN_S_MAX = 1.0
 """How long acquires wait for a new stream. A block's first statement may be the native call."""
 UNANSWERED_S_MAX = 10.0
@@ -27,9 +29,8 @@ RETRY_S_MIN = 0.05
 RETRY_S_MAX = 30.0
 NO_ROOM_S = 300.0
 """The pause after a node had no room for the stream. Thousands of sessions may be waiting for that."""
-SHORT_S_MAX = 600.0
-SHORT_STREAMS_MAX = 4
-"""If so many streams in a row end within that time, something on the way limits their duration."""
+ALIKE_S, ALIKE_STREAMS_MAX = 0.5, 3
+"""If so many streams in a row last equally long, something on the way limits their duration."""
 REFUSED = "it has no stream, so its things go after its TTL if this program is stopped or cut off"
 CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession"
 
@@ -50,7 +51,7 @@ class Stream:
         self._answered = asyncio.Event()
         self._opened_s = self._valid_until_s = self._retry_at_s = 0.0
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
-        self._short_streams = 0
+        self._alike_streams, self._lasted_s = 0, 0.0
         self._warned: set[str] = set()
 
     def follow(self, session_id: str) -> None:
@@ -104,7 +105,8 @@ class Stream:
             if self._route is route:
                 self._valid_until_s = _now_s() + response.valid_for_ms / 1_000
 
-        request = self._caller.request(AttachSessionRequest, session_id=self._session_id)
+        pace_ms = HEARTBEAT_S_MAX * 1_000
+        request = self._caller.request(AttachSessionRequest, session_id=self._session_id, heartbeat_ms=pace_ms)
         try:
             if connection.is_open:
                 reason = await connection.listen(lambda stubs: stubs.session.AttachSession, request, note)
@@ -117,8 +119,9 @@ class Stream:
         self._route = None
         if self._counting is reader and _now_s() >= self._opened_s + HEALTHY_S_MIN:
             self._backoff.reset()
-            self._short_streams = self._short_streams + 1 if _now_s() < self._opened_s + SHORT_S_MAX else 0
-            if self._short_streams >= SHORT_STREAMS_MAX:
+            before_s, self._lasted_s = self._lasted_s, _now_s() - self._opened_s
+            self._alike_streams = self._alike_streams + 1 if abs(self._lasted_s - before_s) < ALIKE_S else 1
+            if self._alike_streams >= ALIKE_STREAMS_MAX:
                 self._warn(CUT_SHORT)
             self._state.hurry()  # a heartbeat finds a node that works
             self.reopen()

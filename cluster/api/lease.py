@@ -238,7 +238,7 @@ async def _release(
         return LeasesReleased(0, tuple(sorted(denied.items())))
     operation = ReleaseLeases(call.entered_ms, call.namespace, _without(ids, denied), request.keep_resource)
     if _revokes(call, on_behalf=request.on_behalf, foreign=revokes_foreign):
-        operation = replace(operation, on_behalf=True, actor=call.actor(getattr(request, "actor", "")), reason=reason)
+        operation = replace(operation, on_behalf=True, actor=_revoker(call, request, revokes_foreign), reason=reason)
         if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
             operation = replace(operation, unanswered=True)
     elif request.moved_away and call.node.machine.features.moved_things:
@@ -292,6 +292,13 @@ def _need_operator(call: Call, action: str) -> None:
 def _revokes(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
     """Whether somebody other than the holder ends the lease, so that its cleanup must wait for the deadline."""
     return (on_behalf or (foreign and call.rights.enforced)) and call.node.machine.features.releases_on_behalf
+
+
+def _revoker(call: Call, request: object, is_foreign: bool) -> str:
+    """Nobody, if a client tidies up after its own program. Only an operator's word overrules the locks of blocks."""
+    claimed = getattr(request, "actor", None)
+    is_own = claimed == "" and not (is_foreign or getattr(request, "reason", ""))
+    return "" if is_own else call.actor(claimed or "")
 
 
 def _without(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tuple[str, ...]:
@@ -558,8 +565,8 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
         _need_operator(call, "close a session of this holder")
     on_behalf = _revokes(call, on_behalf=request.on_behalf, foreign=foreign)
     operation = CloseSession(call.entered_ms, call.namespace, request.session_id, on_behalf=on_behalf)
-    if on_behalf and call.node.machine.features.causes and (foreign or request.actor):  # not a holder that exits
-        operation = replace(operation, actor=call.actor(request.actor))
+    if on_behalf and call.node.machine.features.causes:
+        operation = replace(operation, actor=_revoker(call, request, foreign))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
 

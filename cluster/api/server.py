@@ -496,6 +496,6 @@ class _Routes(grpc.GenericRpcHandler):
 
 
 def _has_few_streams(call: Call, request: object, running: set[Call], most: int) -> bool:
-    """Whether the caller may use the reserve, so that one tenant cannot take all streams from the others."""
-    tenant = (call.rights.grant.name, getattr(request, "namespace", "") or DEFAULT_NAMESPACE)
-    return sum((each.rights.grant.name, each.namespace) == tenant for each in running) < most // FEW_STREAMS_SHARE
+    """Whether the caller may use the reserve, so that one grant, or else namespace, cannot take all streams."""
+    tenant = call.rights.grant.name or getattr(request, "namespace", "") or DEFAULT_NAMESPACE
+    return sum((each.rights.grant.name or each.namespace) == tenant for each in running) < most // FEW_STREAMS_SHARE

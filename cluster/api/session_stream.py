@@ -8,9 +8,11 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
 
+from msgspec.structs import replace
+
 from garbagetruck.cluster.api import access, errors, lease
 from garbagetruck.cluster.api.call import Call, require
-from garbagetruck.cluster.api.stream_closes import Watched
+from garbagetruck.cluster.api.stream_closes import Watched, on_time_ms
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.operations import RenewSessions
@@ -40,8 +42,11 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
         raise errors.of_refusal(refusal)
     began_s, stream_id = asyncio.get_running_loop().time(), call.node.draw_id()
     opening = RenewSessions(call.entered_ms, call.namespace, (request.session_id,), stream_id=stream_id)
+    if call.node.machine.features.silence_waits:
+        opening = replace(opening, on_time_ms=on_time_ms(request.heartbeat_ms))
     ttl_ms = await lease.renew_one_session(call, opening)
-    stream = Watched(call.namespace, request.session_id, stream_id, ttl_ms / 1_000, began_s)
+    on_time_s = min(ttl_ms // 2, on_time_ms(request.heartbeat_ms)) / 1_000
+    stream = Watched(call.namespace, request.session_id, stream_id, ttl_ms / 1_000, on_time_s, began_s)
     if await _due_in_ms(call, stream) is None:
         await call.read()  # the session has not reached this node yet
     try:

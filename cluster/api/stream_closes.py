@@ -2,7 +2,7 @@
 
 gRPC does not say why a call was cancelled. So a close is reported only if nothing else explains it:
 
-- The holder was heard so shortly before that no heartbeat was overdue, and no ping can have timed out.
+- The holder was heard so shortly before that no heartbeat was overdue, and no ping has timed out.
 - This node is not stopping, and has not answered a heartbeat of the session since.
 
 A report that is lost only delays: the holder then counts as silent, and is waited for.
@@ -30,6 +30,14 @@ TIMEOUT_S = 3.0
 RETRY_S = 0.2
 
 
+def on_time_ms(heartbeat_ms: int) -> int:
+    """After how long a heartbeat is late, unless half of the TTL is shorter.
+
+    One may still arrive after a ping was lost. So this time and the pause before it should be below the ping's timeout.
+    """
+    return int(min(SILENCE_S_MAX * 1_000, 1.5 * heartbeat_ms or inf))
+
+
 @dataclass(slots=True)
 class Watched:
     """A stream, and when its holder was last heard by this node's clock. Cluster time stands still in an outage."""
@@ -38,15 +46,12 @@ class Watched:
     session_id: str
     stream_id: str
     ttl_s: float
+    on_time_s: float
+    """For how long after a heartbeat a close shows an exit."""
     heard_s: float
     heard_ms: int | None = None
     offset_s: float = inf
     """This node's clock minus cluster time, at the last look. It only grows, so a later heartbeat is dated early."""
-
-    @property
-    def on_time_s(self) -> float:
-        """For how long after a heartbeat a close shows an exit."""
-        return min(self.ttl_s / 2, SILENCE_S_MAX)
 
     def probe_s(self, responded_s: float) -> float:
         """When a response is due that lets a proxy notice a kill in time. Infinite once it is too late for that."""

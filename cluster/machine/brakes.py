@@ -206,7 +206,8 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     if not _too_many(settings, missing_max, known_min - min(missing_max, newcomers)):
         return  # too few even for the smallest possible total, so skip the exact count
     apart = departures.silent_apart(state, recent)
-    known = lost + max(0, with_leases - len(apart) - sum(_count_lost_with_leases(state, name) for name in recent))
+    with_leases -= sum(holder in state.renewed_leases[name] for name, holder in apart)
+    known = lost + max(0, with_leases - sum(_count_lost_with_leases(state, name) for name in recent))
     missing = [(name, each) for name, some in overdue.items() for each in sorted(some) if each not in recent[name]]
     missing = list(filterfalse(apart.__contains__, missing))
     unheard = silent + len(missing)

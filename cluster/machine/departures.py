@@ -7,17 +7,18 @@ off and still at work.
 Invariants:
 - What is not recorded counts as silent.
 - A close counts only for the session's latest stream, and only until the session is renewed again.
+- After a late heartbeat, a close counts only once another has followed on time.
 - Nothing here engages or releases a brake.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import takewhile
+from itertools import chain, takewhile
 
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.model import HolderKey, Lease, Losses, Marked, Session, SessionStream
-from garbagetruck.cluster.machine.operations import NoteStreamClosed
+from garbagetruck.cluster.machine.operations import NoteStreamClosed, RenewSessions
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 
@@ -25,18 +26,31 @@ ROLLOUT_MS = 600_000
 """A holder that arrived at most this long before another was last heard may be its replacement."""
 CLOSE_SHOWN_TTL_MS_MAX = 60_000
 """With a longer TTL, a client before 0.6 sends heartbeats too seldom for the close of its stream to show an exit."""
+SPANS_PER_WINDOW, SPANS_MAX = 8, 64
+"""How finely a namespace remembers when its missing holders went silent. Beyond the maximum, the oldest go."""
 
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
 
-def note_attached(state: State, session: Session, stream_id: str) -> None:
-    state.streams.put(session.id, SessionStream(session.id, stream_id))
+def note_attached(state: State, session: Session, opening: RenewSessions) -> None:
+    steady_ms = earlier.steady_ms if (earlier := state.streams.get(session.id)) else 0
+    on_time_ms = min(opening.on_time_ms, session.ttl_ms // 2)
+    state.streams.put(session.id, SessionStream(session.id, opening.stream_id, 0, False, on_time_ms, steady_ms))
+
+
+def note_heartbeat(state: State, session: Session) -> None:
+    """Call it before a renewal. A cut that opens for a moment delivers old heartbeats, and the close of a timeout."""
+    stream = state.streams.rows[session.id]
+    if 0 < stream.on_time_ms <= state.clock_ms - state.heard_ms(session):
+        state.streams.put(session.id, replace(stream, steady_ms=state.clock_ms + stream.on_time_ms // 2))
 
 
 def close_is_news(state: State, session_id: str, stream_id: str) -> bool:
     """Whether the close of this stream would show an exit. A dying program's last call may void an earlier report."""
     stream, session = state.streams.get(session_id), state.sessions.get(session_id)
     if stream is None or session is None or stream.stream_id != stream_id:
+        return False
+    if state.heard_ms(session) < stream.steady_ms:
         return False
     is_known = is_closed(state, session) if state.features.silence_waits else stream.is_closed
     return not is_known and session_id in state.leases_by_session and session_id not in state.overdue
@@ -47,7 +61,7 @@ def note_closed(state: State, operation: NoteStreamClosed) -> Acknowledged:
     if close_is_news(state, operation.session_id, operation.stream_id):
         session = state.sessions[operation.session_id]
         if (session.namespace, state.heard_ms(session)) == (operation.namespace, operation.heard_ms):
-            closed = SessionStream(session.id, operation.stream_id, operation.heard_ms, is_closed=True)
+            closed = replace(state.streams[session.id], heard_ms=operation.heard_ms, is_closed=True)
             state.streams.put(session.id, closed)
     return Acknowledged()
 
@@ -85,30 +99,38 @@ def note_loss(state: State, lease: Lease) -> int | None:
 
 
 def _note_span(state: State, name: str, from_ms: int, to_ms: int) -> None:
-    """Widen the time in which the recent losses of a namespace began, or start it anew."""
-    old, recent = losses(state, name), state.expired_holders.get(name)
-    if recent and next(reversed(recent.values())) > state.clock_ms - state.namespaces[name].brake.window_ms:
-        from_ms, to_ms = min(from_ms, old.lost_from_ms), max(to_ms, old.lost_to_ms)
-    if (from_ms, to_ms) != (old.lost_from_ms, old.lost_to_ms):
-        state.losses.put(name, replace(old, lost_from_ms=from_ms, lost_to_ms=to_ms))
+    """Record when the holder of a loss went silent, unless a loss of about now has said about the same."""
+    old, window_ms = losses(state, name), state.namespaces[name].brake.window_ms
+    step_ms = window_ms // SPANS_PER_WINDOW
+    for first_ms, last_ms, lost_ms in reversed(old.spans):
+        if lost_ms + step_ms >= state.clock_ms and first_ms - step_ms <= from_ms and to_ms <= last_ms + step_ms:
+            return
+    spans = (*_recent_spans(state, name), (from_ms, to_ms, state.clock_ms))
+    state.losses.put(name, replace(old, spans=spans[-SPANS_MAX:]))
+
+
+def _recent_spans(state: State, name: str) -> list[tuple[int, int, int]]:
+    window_ms = state.namespaces[name].brake.window_ms
+    since_ms = state.clock_ms - window_ms - window_ms // SPANS_PER_WINDOW
+    return [each for each in losses(state, name).spans if each[2] >= since_ms]
 
 
 def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
-    """The overdue holders that went silent more than a brake's window before or after the `recent` losses.
+    """The overdue holders that have no leases, or went silent more than a brake's window from each `recent` loss.
 
     `recent`: the holders that lost leases, for each namespace that the brake counts.
     """
-    spans = [losses(state, name) for name, some in recent.items() if some]
-    if not (state.features.silence_waits and all(each.lost_to_ms for each in spans)):  # or one is from before that
+    spans = [_recent_spans(state, name) for name, some in recent.items() if some]
+    if not all(spans):  # a loss is from before feature level 11
         return set()
-    from_ms, to_ms = min(each.lost_from_ms for each in spans), max(each.lost_to_ms for each in spans)
     apart: dict[HolderKey, bool] = {}
     for each in state.overdue.values():
         name, key = each.namespace, (each.namespace, each.holder)
-        if name in recent and each.holder not in recent[name] and each.holder in state.renewed_leases[name]:
+        if name in recent and each.holder not in recent[name]:
             window_ms, ttl_ms = state.namespaces[name].brake.window_ms, state.sessions[each.id].ttl_ms
-            is_near = from_ms - window_ms - ttl_ms <= each.heard_ms <= to_ms + window_ms
-            apart[key] = apart.get(key, True) and not is_near
+            from_ms, to_ms = each.heard_ms - window_ms, each.heard_ms + ttl_ms + window_ms
+            is_near = any(first_ms <= to_ms and from_ms <= last_ms for first_ms, last_ms, _ in chain(*spans))
+            apart[key] = apart.get(key, True) and not (is_near and each.id in state.leases_by_session)
     return {key for key, is_apart in apart.items() if is_apart}
 
 

@@ -102,6 +102,7 @@ FORMS = (
     Form(96, 7, op.RenewSessions, "caller"),
     Form(26, 10, op.RenewSessions, "by_stream"),
     Form(34, 10, op.RenewSessions, "stream_id"),
+    Form(132, 11, op.RenewSessions, "on_time_ms"),
     Form(35, 10, op.NoteStreamClosed, "heard_ms"),
     Form(22, 1, op.CloseSession, "session_id"),
     Form(23, 7, op.CloseSession, "session_id", on_behalf=True),

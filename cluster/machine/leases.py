@@ -535,6 +535,8 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
     if brakes.listens(state, session.namespace):
         brakes.note_return(state, session.namespace, session.holder)
     deadline_ms = state.clock_ms + session.ttl_ms
+    if session.id in state.streams.rows:
+        departures.note_heartbeat(state, session)
     if state.overdue.rows and state.overdue.discard(session.id):  # the timer of a silence wait would be too late
         state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
     if deadline_ms == session.deadline_ms:
@@ -558,7 +560,7 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
         else:
             remaining.append(renew_session(state, session, caller).ttl_ms)
             if operation.stream_id:
-                departures.note_attached(state, session, operation.stream_id)
+                departures.note_attached(state, session, operation)
     return SessionsRenewed(tuple(remaining), tuple(refusals))
 
 

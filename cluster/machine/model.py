@@ -303,12 +303,18 @@ class Overdue(Record, frozen=True):
 class SessionStream(Record, frozen=True):
     """The latest stream of a session. Feature level 10."""
 
+    FIELDS_ALWAYS: ClassVar[int] = 4
+
     id: str
     """The session's."""
     stream_id: str
     heard_ms: int = 0
     """When the holder had last renewed the session, as the stream closed or the session ended."""
     is_closed: bool = False
+    on_time_ms: int = 0
+    """A heartbeat is late after this long; 0: never. Feature level 11."""
+    steady_ms: int = 0
+    """After a late heartbeat, only one from this time on shows that the holder is back. Feature level 11."""
 
 
 class Arrival(Record, frozen=True):
@@ -337,9 +343,8 @@ class Losses(Record, frozen=True):
     """When it last ended because of them; 0: never."""
     had_stream: bool = False
     """A silent holder lost a lease although a close of its stream would have shown an exit. Only alerts read it."""
-    lost_from_ms: int = 0
-    lost_to_ms: int = 0
-    """The holders that lost leases within the brake's window went silent between these times. Feature level 11."""
+    spans: tuple[tuple[int, int, int], ...] = ()
+    """For recent losses: between which two times the holder went silent, and when it lost a lease. Feature level 11."""
 
 
 class EndedSession(Record, frozen=True):

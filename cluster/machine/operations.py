@@ -267,6 +267,8 @@ class RenewSessions(Entry, frozen=True):
     """It is no heartbeat: a node sends it because the holder's stream is open."""
     stream_id: str = ""
     """The heartbeat opens this stream, which is the session's latest from now on."""
+    on_time_ms: int = 0
+    """With that stream, a heartbeat is late after this long, or after half of the TTL."""
 
 
 class NoteStreamClosed(Entry, frozen=True):

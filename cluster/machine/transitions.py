@@ -199,7 +199,6 @@ def acquire(
         cleanup=cleanups[0] if cleanups else resource.cleanup,
         steps=_steps(cleanups) if cleanups else resource.steps,
         moved_away=False,
-        quiet_ms=0,
         grace_ms=max(resource.grace_ms, grace_ms),
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,

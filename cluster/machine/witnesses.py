@@ -24,10 +24,10 @@ def note_death(state: State, lease: Lease) -> None:
 def quiet_ms(state: State, resource: Resource) -> int | None:
     """For how long a due thing must not have changed. 0: only its lock counts. None: nothing is asked."""
     why = resource.why
-    is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""  # an exiting holder names nobody
-    if resource.grace_ended or is_revoked or not resource.is_intact:
+    is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""  # a holder itself names nobody
+    if resource.grace_ended or is_revoked:
         return None
-    if not resource.quiet_ms:
+    if not (resource.quiet_ms and resource.is_intact):  # a cleanup that has begun changes the thing itself
         return 0
     ends_ms = state.first_due_ms(resource) + state.namespaces[resource.namespace].silence_wait_ms
     return resource.quiet_ms if state.clock_ms < ends_ms else 0

@@ -23,10 +23,12 @@ class DurationError(ValueError):
 
 
 def parse_duration_ms(text: str) -> int:
-    """Read `30s`, `1.5h` or `1h30m` as milliseconds. Several units go from the largest to the smallest.
+    """Read `30s`, `1.5h` or `1h30m` as milliseconds. Several units go from the largest to the smallest. `0` needs none.
 
     Raises `DurationError` for anything else: no unit, a sign, a fraction of a millisecond, or more than 2**53 ms.
     """
+    if text.strip() == "0":
+        return 0
     shown = reprlib.repr(text)
     match = _PATTERN.fullmatch(text.strip())
     if match is None or not match[0]:

@@ -21,6 +21,8 @@ from garbagetruck.base.platforms import IS_LINUX, fcntl
 
 SLOTS = 1 << 22
 """With 40 bits of the hash, an offset has 62 bits."""
+OWN_DESCRIPTORS_MAX = 16
+"""Further blocks share the latest of their root. A child that `os.system` starts can then inherit later locks."""
 _FLOCK = struct.Struct("hhqqi4x")
 
 
@@ -46,7 +48,7 @@ def _control(id_file: int, command: int, kind: int, path: str, slot: int, length
 
 
 class _IdFile:
-    """The open blocks of a root share one descriptor, which is closed with the last of them."""
+    """A descriptor, which is closed with the last block that uses it."""
 
     def __init__(self, name: str) -> None:
         _watch_forks()
@@ -64,6 +66,8 @@ def _close(descriptor: int, mark: int) -> None:
 
 
 _FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
+"""The latest of each root, unless a fork has followed."""
+_OPEN: weakref.WeakSet[_IdFile] = weakref.WeakSet()
 
 
 @cache
@@ -85,7 +89,9 @@ class Lock:
             status = os.stat(self._name)  # noqa: PTH116
             if is_local(os.path.dirname(self._name), status.st_dev):  # noqa: PTH120
                 self._key = (self._name, status.st_ino)
-                self._file = _FILES.get(self._key) or _FILES.setdefault(self._key, _IdFile(self._name))
+                shared = _FILES.get(self._key) if len(_OPEN) >= OWN_DESCRIPTORS_MAX else None
+                self._file = _FILES[self._key] = shared or _IdFile(self._name)
+                _OPEN.add(self._file)
                 self._set(self._file, fcntl.F_RDLCK)
 
     def release(self, *, is_exit: bool = False) -> None:

@@ -24,7 +24,7 @@ from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.support.applications import running
 from tests.support.sizes import long_except
 from tests.support.users import ANN, as_user, needs_root
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 GARBAGETRUCK = Path(sys.executable).with_name("garbagetruck")
 HASTY = "hasty"
@@ -126,9 +126,9 @@ def served():
         garbagetruck.connect_sync(cluster.endpoints, timeout=30) as operator,
     ):
         until(lambda: operator.status().feature_level == LEVEL_NEWEST)
-        for name, wait_ms in (("default", None), (HASTY, 0)):
-            cleanup = CleanupSettings(grace_ms_min=0, silence_wait_ms=wait_ms)
-            operator.namespaces.set(name, cleanup=cleanup, brake=Brake(enabled=False))
+        for name in ("default", HASTY):
+            operator.namespaces.set(name, cleanup=CleanupSettings(grace_ms_min=0), brake=Brake(enabled=False))
+        assert "revision" in Scene(cluster, operator).command(f"namespace set {HASTY} --silence-wait 0")
         operator.cleanups.set_fleet_brake(enabled=False)
         for each, mode in ((Path(folder), 0o755), (cluster.folder, 0o755), (cluster.files, 0o1777)):
             each.chmod(mode)
@@ -231,11 +231,26 @@ def test_i18_explain_prints_the_command_that_overrules_a_lock(scene):
 
 
 @pytest.mark.long
-def test_operators_release_overrules_a_lock(scene):
+@pytest.mark.parametrize("how", ["command", "call"])
+def test_operators_release_overrules_a_lock(scene, how):
     _, work = scene.block()
     (lease,) = scene.operator.in_namespace(HASTY).list_leases(resource=str(work))
-    scene.command(f"lease release {lease.id} --on-behalf")
+    if how == "command":
+        scene.command(f"lease release {lease.id} --on-behalf")
+    else:
+        scene.operator.in_namespace(HASTY).release(lease.id, on_behalf=True)
     until(lambda: not work.exists(), GOES_S)
+
+
+@pytest.mark.long
+async def test_i18_release_of_a_leaked_lease_overrules_no_lock(scene):
+    _, work = scene.block(*BREAKS["stopped"])
+    scene.until_locked(work)
+    async with garbagetruck.connect(scene.cluster.endpoints, namespace=HASTY) as truck, truck.session(ttl=1) as session:
+        lease = await truck.acquire(str(work), session_id=session.id, existing=True)
+        session._registration._recovery.leaked.lease_ids.append(lease.id)
+        await eventually(lambda: not list(scene.operator.in_namespace(HASTY).list_leases(resource=str(work))))
+    scene.until_locked(work)
 
 
 @pytest.mark.long

@@ -174,6 +174,7 @@ class FileHandler(BatchHandler):
         self._observations: dict[str, GatheredCalls[Batch]] = {}
         self._removals: dict[str, GatheredCalls[Batch]] = {}
         self._emptyings: dict[str, GatheredCalls[Batch]] = {}
+        self._walks: dict[str, GatheredCalls[Batch]] = {}
         """Queues to threads, by root. Emptying a directory takes a whole turn, so it shares its hop with nothing."""
 
     @override
@@ -263,7 +264,7 @@ class FileHandler(BatchHandler):
                 for position, each in enumerate(parameters):
                     try:
                         place = locate(each, self._roots)
-                        self._observations_of(place.root).add(self._looking_at(each, place), inbox, position)
+                        self._observations_of(place.root, each).add(self._looking_at(each, place), inbox, position)
                     except (InvalidParametersError, RootChangedError):
                         start(position, partial(self.observe, each))
                 while inbox.expected:
@@ -327,7 +328,7 @@ class FileHandler(BatchHandler):
             raise WrongStore(str(error)) from error
 
     def _observe(self, parameters: Mapping[str, str], place: Place) -> Awaitable[str]:
-        return self._observations_of(place.root)(self._looking_at(parameters, place))
+        return self._observations_of(place.root, parameters)(self._looking_at(parameters, place))
 
     def _looking_at(self, parameters: Mapping[str, str], place: Place) -> Callable[[Batch], str]:
         device, _ = self._identity(place.root.name)
@@ -387,7 +388,9 @@ class FileHandler(BatchHandler):
         if self._states[state.root.name] is not state:
             raise RootChangedError(f"the root {state.root.configured} changed during the attempt")
 
-    def _observations_of(self, root: Root) -> GatheredCalls[Batch]:
+    def _observations_of(self, root: Root, parameters: Mapping[str, str]) -> GatheredCalls[Batch]:
+        if isinstance(parameters, Doubted) and parameters.quiet_ms:  # others must not wait for a large folder
+            return self._queue(self._walks, root, 1)
         return self._queue(self._observations, root, CALLS_PER_HOP_MAX)
 
     def _removals_of(self, removal: Removal) -> GatheredCalls[Batch]:
@@ -504,6 +507,7 @@ class FileHandler(BatchHandler):
         self._observations.pop(name, None)
         self._removals.pop(name, None)
         self._emptyings.pop(name, None)
+        self._walks.pop(name, None)
         self._purgers[name] = Purger(self._trash_ms, state.owner, self._floor, self._purgers[name].space)
         try:
             self._enter_usable_roots()

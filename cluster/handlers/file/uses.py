@@ -17,8 +17,8 @@ from garbagetruck.cluster.handlers.file.walk import look
 from garbagetruck.cluster.handlers.interface import NotYet
 from garbagetruck.cluster.handlers.witnesses import Locked
 
-WALK_S_MAX = 0.25
-"""Other observations wait meanwhile. A folder that takes longer, or has more entries, is judged by what was seen."""
+WALK_S_MAX = 2.0
+"""A folder that takes longer, or has more entries, is judged by what was seen."""
 STILL_WRITTEN = "its holder has died, but something still writes to it"
 
 
@@ -53,7 +53,7 @@ def _changed_s(path: str, status: os.stat_result, since_s: float) -> float:
             if time.monotonic() > ends_s:
                 break
     except FileNotFoundError:  # somebody has just removed it
-        return since_s + WALK_S_MAX
+        return since_s + 1
     except OSError:
         pass
     return 0.0

@@ -329,19 +329,25 @@ class AttachSessionRequest(_message.Message):
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the session. Empty = "default"."""
     session_id: _builtins.str
     """The session, 1 to 64 bytes."""
+    heartbeat_ms: _builtins.int
+    """The client renews the session at least this often, in milliseconds; 0 if it does not say. The shorter that is, the
+    better a node can tell the client's exit from a cut.
+    """
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         session_id: _builtins.str = ...,
+        heartbeat_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_ms", b"heartbeat_ms", "namespace", b"namespace", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

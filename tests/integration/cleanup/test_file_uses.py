@@ -10,6 +10,7 @@ from garbagetruck.base import in_use
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers.file import uses
+from garbagetruck.cluster.handlers.file.sizes import statuses_within
 from garbagetruck.cluster.handlers.interface import NotYet
 from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from tests.integration.cleanup.calls import file_handler
@@ -61,10 +62,10 @@ async def test_network_mount_has_no_locks(root, use_of, monkeypatch):
     assert await use_of() is None
 
 
-async def test_blocks_share_a_descriptor_until_the_last_has_ended(root, use_of):
+async def test_many_blocks_take_few_descriptors(root, use_of):
     before = psutil.Process().num_fds()
     locks = [lock(root, str(number)) for number in range(100)]
-    assert psutil.Process().num_fds() == before + 1
+    assert psutil.Process().num_fds() == before + in_use.OWN_DESCRIPTORS_MAX
     for each in locks:
         each.release()
     assert psutil.Process().num_fds() == before
@@ -86,6 +87,16 @@ async def test_i18_change_anywhere_within_is_a_use(root, use_of, change):
     assert await use_of(0) is None
     await eventually(is_quiet)
     assert time.time() - changed_s > 0.9 * QUIET_MS / 1_000
+
+
+async def test_i18_change_in_the_last_of_many_folders_is_a_use(root, use_of):
+    for number in range(3_000):
+        (root / f"work/{number}").mkdir()
+    *_, last = statuses_within(str(root / "work"))
+    since_s = time.time()
+    await eventually(lambda: time.time() > since_s + 0.05)
+    next(each for each in (root / "work").rglob("*") if each.stat().st_ino == last.st_ino).chmod(0o700)
+    assert uses._changed_s(str(root / "work"), (root / "work").stat(), since_s) > since_s
 
 
 async def test_i18_remote_store_is_judged_by_its_own_clock(use_of, monkeypatch):

@@ -6,6 +6,8 @@ import math
 import grpc
 import pytest
 
+from garbagetruck.client.connection import ATTEMPT_S_MAX
+from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 from garbagetruck.cluster.api import session_stream, stream_closes
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.server import OPTIONS
@@ -66,11 +68,18 @@ async def test_response_comes_before_a_renewal(api):
 
 async def test_two_responses_come_while_a_close_would_show_an_exit():
     """HAProxy needs both to notice a kill."""
-    for ttl_s, beat_s in ((1, 1 / 3), (10, 10 / 3), (900, 15)):
-        stream = stream_closes.Watched("default", "session", "stream", ttl_s, heard_s=100.0)
+    for on_time_s, beat_s in ((0.5, 1 / 3), (10.5, 7)):
+        stream = stream_closes.Watched("default", "session", "stream", 2 * on_time_s, on_time_s, heard_s=100.0)
         first_s = stream.probe_s(responded_s=99.0)
         assert 100 + beat_s < first_s < stream.probe_s(first_s) < 100 + stream.on_time_s
         assert stream.probe_s(100 + stream.on_time_s) == math.inf
+
+
+def test_i18_heartbeats_that_pass_after_a_lost_ping_show_no_exit():
+    """When only answers are dropped, one heartbeat gets through on each connection."""
+    last_ms = 1_000 * (HEARTBEAT_S_MAX + 2 * ATTEMPT_S_MAX)
+    assert last_ms + stream_closes.on_time_ms(1_000 * HEARTBEAT_S_MAX) < stream_closes.PING_TIMEOUT_MS
+    assert stream_closes.on_time_ms(0) > 20_000, "an older client beats that often with a TTL of a minute"
 
 
 async def test_stream_outlasts_an_election(api):
@@ -127,6 +136,7 @@ async def test_i15_one_tenant_cannot_take_all_streams(tmp_path):
         streams = [greedy.start("AttachSession", session_id=session) for _ in range(9)]
         await asyncio.gather(*(each.read() for each in streams))
         assert await greedy.reason("AttachSession", session_id=session) == "OVERLOADED"
+        assert await greedy.reason("AttachSession", session_id=session, namespace="team") == "OVERLOADED"
         own = (await other("OpenSession", holder="other", ttl_ms=60_000)).session.id
         assert await other.reason("AttachSession", session_id=own) == "OK"
 

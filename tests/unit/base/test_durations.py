@@ -62,6 +62,10 @@ def test_malformed_duration_is_refused(text: str) -> None:
         parse_duration_ms(text)
 
 
+def test_zero_needs_no_unit() -> None:
+    assert parse_duration_ms("0") == 0
+
+
 @pytest.mark.parametrize("text", ["999999999999999d", f"{10**20}s", "9" * 5_000 + "ms", "104249992d"])
 def test_overlong_duration_is_refused_with_maximum(text: str) -> None:
     with pytest.raises(DurationError, match="longer than any duration here can be; write at most 104249991d") as told:

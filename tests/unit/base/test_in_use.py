@@ -28,6 +28,14 @@ CASES = {
     "exiting_parent_leaves_it": (f"{WAITING_CHILD}early.release(is_exit=True)", ["early"]),
     "exit_without_a_child_unlocks": ("early.release(is_exit=True)", []),
     "child_lacks_later_locks": (f"{WAITING_CHILD}late = lock('late'); del early, late", ["early"]),
+    "shell_lacks_later_locks": (
+        "os.set_inheritable(reading, True); os.system(f'cat <&{reading} >/dev/null &'); late = lock('late'); del early, late",
+        ["early"],
+    ),
+    "exit_after_the_child_unlocks": (
+        "os.fork() or os._exit(0); os.wait(); late = lock('late'); early.release(is_exit=True)",
+        ["late"],
+    ),
     "reused_descriptor_stays_open": (
         "if os.fork():\n    os.wait(); os._exit(0)\nos.closerange(writing + 1, 99); late = lock('late'); early.release()",
         ["early", "late"],

@@ -9,9 +9,9 @@ import grpc
 import pytest
 
 from garbagetruck.client import Cleanup, Session, Truck
-from garbagetruck.client.errors import LeaseNotFound, SessionLost, SessionNotFound
+from garbagetruck.client.errors import LeaseNotFound, SessionLost, SessionNotFound, Unavailable
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeClock, Node, nodes, refusal, truck_of
+from tests.unit.client.fake_cluster import FakeClock, Node, nodes, refusal, truck_of, unavailable
 from tests.unit.client.restorable import TTL_S, Cluster
 
 PATIENCE_S = 30.0
@@ -128,6 +128,13 @@ async def test_i18_refusal_of_another_cluster_is_not_believed(clock: FakeClock) 
         Cluster(cluster_id="another").serve(retired)
         await truck.sessions.renew(session.id)
         assert all(node.requests("RenewSession") for node in running)
+        (member,) = (node for node in running if node is not retired)
+        member.answer("RenewSession", unavailable("NO_LEADER"))
+        with pytest.raises(Unavailable):
+            await truck.sessions.renew(session.id, timeout=0.5)
+        Cluster(cluster_id="another").serve(member)
+        with pytest.raises(SessionNotFound):
+            await truck.sessions.renew(session.id)
 
 
 async def test_i1_locally_expired_session_stays_lost(cluster: Cluster, truck: Truck, clock: FakeClock) -> None:

@@ -73,6 +73,7 @@ class Pods(Fleet):
 
     WAITS = False
     """Without a silence wait the brakes decide at once."""
+    ON_TIME_MS = 0
 
     def __init__(self, count, *, namespaces=1, grace_ms=2_000, **more):
         self.running, self.cut_at_ms = set(), {}
@@ -96,7 +97,7 @@ class Pods(Fleet):
 
     def attach(self, number, stream_id="first"):
         self.log.namespace, session = self.sessions[number]
-        self.log.one(replace(self.log.heartbeat(session), stream_id=stream_id))
+        self.log.one(replace(self.log.heartbeat(session), stream_id=stream_id, on_time_ms=self.ON_TIME_MS))
 
     def closing(self, number):
         namespace, session = self.sessions[number]

@@ -16,7 +16,7 @@ HOUR_MS = 60 * MINUTE_MS
 
 
 class Hosts(Pods):
-    WAITS = True
+    WAITS, ON_TIME_MS = True, 10_500
 
     def skip(self, span_ms):
         """Let much time pass, through a snapshot."""
@@ -55,6 +55,7 @@ def test_holder_that_returns_keeps_its_lease_and_has_one_ttl_again():
     hosts.beat(0)
     assert (hosts.lease_of("default", 0), hosts.notices()) == (lease, [])
     hosts.running.add(0)
+    hosts.run(TTL_MS)
     hosts.kill(0)
     hosts.log.advance(TTL_MS + 1)
     assert not hosts.leased()
@@ -83,6 +84,21 @@ def test_i18_close_that_a_heartbeat_follows_is_no_exit():
     hosts.kill(0)
     hosts.log.advance(5)
     hosts.beat(0)
+    hosts.skip(10 * MINUTE_MS)
+    assert hosts.leased() == {0}
+
+
+@pytest.mark.parametrize("attaches", [False, True])
+def test_i18_close_after_late_heartbeats_is_no_exit(attaches):
+    """A cut that opens for a moment delivers all that was waiting."""
+    hosts = Hosts(1)
+    hosts.log.advance(2 * TTL_MS // 3)
+    for _ in range(3):
+        hosts.beat(0)
+        hosts.log.advance(500)
+    if attaches:
+        hosts.attach(0)
+    hosts.kill(0)
     hosts.skip(10 * MINUTE_MS)
     assert hosts.leased() == {0}
 
@@ -141,6 +157,28 @@ def test_machines_that_die_minutes_apart_engage_no_brake(namespaces):
     assert len(hosts.ready()) == 6
 
 
+def test_kill_does_not_join_machines_that_died_apart():
+    hosts = Hosts(4)
+    for number in range(3):
+        hosts.cut(number)
+        hosts.skip(5 * MINUTE_MS)
+    hosts.skip(45 * MINUTE_MS - 2 * TTL_MS)
+    hosts.kill(3)
+    hosts.run(MINUTE_MS)
+    assert (hosts.leased(), hosts.is_braked()) == ({1, 2}, False)
+
+
+def test_silent_sessions_without_leases_count_for_no_brake():
+    hosts = Hosts(3)
+    hosts.cut(0, 1)
+    hosts.run(MINUTE_MS)
+    for number in (0, 1):
+        hosts.log.one(hosts.log.revoking(*hosts.lease_of("default", number)))
+    hosts.kill(2)
+    hosts.run(2 * TTL_MS)
+    assert (hosts.leased(), hosts.is_braked()) == (set(), False)
+
+
 def test_i1_dead_machines_do_not_keep_a_brake_off():
     hosts = Hosts(4)
     for number in range(4):
@@ -169,6 +207,6 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
 
 
 def test_older_cluster_does_not_wait():
-    hosts = Hosts(1, level=10)
-    hosts.log.advance(TTL_MS + 1)
-    assert not hosts.leased()
+    log = Pods(1, level=10).log
+    log.advance(TTL_MS + 1)
+    assert not log.resource("r0").leases

@@ -30,9 +30,22 @@ def test_i18_thing_of_a_dead_holder_must_be_quiet(ttl_ms, quiet_ms):
 
 def test_only_the_lock_counts_for_other_things():
     assert asked(orphaned("named"), "named") == asked(orphaned(renewed=False)) == asked(orphaned(level=10)) == 0
-    log = orphaned()
-    log.release(log.lease(DRAWN, renewed=True).id)
+    log = MachineDriver().begin()
+    log.release(log.lease(DRAWN, cleanup=file(DRAWN), renewed=True).id)
     assert asked(log) == 0
+
+
+def test_i18_brief_reader_does_not_end_the_wait_for_quiet():
+    log = orphaned()
+    log.release(log.lease(DRAWN, "reader", renewed=True).id)
+    assert asked(log) == 10_000
+
+
+def test_i18_lock_still_counts_after_a_cleanup_has_begun():
+    log = orphaned()
+    log.claim(DRAWN)
+    log.advance(MINUTE_MS)
+    assert (log.resource(DRAWN).is_intact, asked(log)) == (False, 0)
 
 
 def test_wait_for_quiet_ends_with_the_silence_wait():

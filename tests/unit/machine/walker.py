@@ -314,7 +314,8 @@ class Walker:
         first, namespace, _ = self.some_session()
         by_stream = self.replicas.leader.features.session_streams and self.rng.random() < 0.5
         stream_id = self.rng.choice(("", "stream")) if self.replicas.leader.features.departures else ""
-        return RenewSessions(self.at_ms, namespace, (first, self.some_session()[0]), None, by_stream, stream_id)
+        asked = RenewSessions(self.at_ms, namespace, (first, self.some_session()[0]), None, by_stream, stream_id)
+        return self.or_newer(asked, on_time_ms=1_000) if stream_id else asked
 
     def note_stream_closed(self) -> Operation:
         if not self.replicas.leader.features.departures:
