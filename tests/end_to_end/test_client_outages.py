@@ -17,7 +17,7 @@ import garbagetruck
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.node_proxies import between
 from garbagetruck.chaos.processes.settings import CALM
-from garbagetruck.client import Brake
+from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.access import issuing
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
@@ -53,7 +53,8 @@ async def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr("garbagetruck.chaos.processes.cluster.free_base_port", free_base_port)
     async with Cluster(tmp_path / "cluster", settings=CALM) as running:
         async with garbagetruck.connect(running.endpoints, timeout=30) as operator:
-            await operator.namespaces.set(brake=Brake(enabled=False))
+            # A brake or the silence wait would hide an expiry.
+            await operator.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(silence_wait_ms=0))
             await operator.cleanups.set_fleet_brake(enabled=False)
         yield running
 

@@ -84,6 +84,7 @@ class Cluster:
                     self.operator.namespaces.set(brake=Brake(enabled=False), cleanup=CleanupSettings(grace_ms_min=0))
                     self.operator.cleanups.set_fleet_brake(enabled=False)
                     until(lambda: self.operator.status().feature_level == LEVEL_NEWEST)
+                    self.operator.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0))  # so a cut ends a session
                     yield self
             finally:
                 up.terminate()

@@ -368,6 +368,9 @@ def test_outage_at_the_end_keeps_the_exit_code(bench, cluster):
     result = ended(running)
     cluster.signal("n1", signal.SIGCONT)
     assert result == (9, "", "")
+    leases = bench.cli.json(f"lease list --resource {bench.folder}")["leases"]
+    for each in leases:  # its node has not seen it exit
+        bench.cli(f"session close {each['session_id']} --yes")
     bench.finish()
 
 

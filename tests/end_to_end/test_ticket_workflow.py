@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from garbagetruck import Gone
-from garbagetruck.client import InvalidArgument, PermissionDenied, TargetOverlaps
+from garbagetruck.client import CleanupSettings, InvalidArgument, PermissionDenied, TargetOverlaps
 from garbagetruck.client.connection import Connection
 from tests.end_to_end.ticket_workflow.deployment import deployed
 from tests.end_to_end.ticket_workflow.harness import QUEUES, STEPS, Workflow
@@ -204,7 +204,9 @@ def test_a_block_makes_two_calls(site, sender, monkeypatch):
     assert requests == ["AcquireRequest", "ReleaseRequest"] * 3
 
 
-def test_paused_receiver_takes_its_lease_back_by_the_ticket(site, sender):
+def test_paused_receiver_takes_its_lease_back_by_the_ticket(site, sender, request):
+    site.admin.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0))
+    request.addfinalizer(lambda: site.admin.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=3_600_000)))
     upload, ticket = ticket_for_new_object(site, sender)
     command, variables = [sys.executable, "-c", KEEP_WHEN_TOLD, ticket], os.environ | site.variables("index")
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
