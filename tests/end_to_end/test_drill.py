@@ -221,6 +221,7 @@ def test_cut_off_pods_are_replaced(site, checker, start_pods, replaced):
     def have_expired():
         return not {each["holder"].partition("@")[2] for each in site.ask("lease list -n render")["leases"]} & hosts
 
+    site.type("garbagetruck namespace set render --silence-wait 40s")  # the brake takes over from it
     with ExitStack() as stack:
         network = [stack.enter_context(Relay(each)) for each in site.endpoints.split(",")]
         pods, blocks = start_pods(",".join(each.address for each in network))
