@@ -171,6 +171,9 @@ class Defaults:
 class Unwatched:
     """Takes the place of the oracle that sees the clients' calls."""
 
+    def attached(self, session_id):
+        pass
+
     def sent(self, request):
         return lambda answer: None
 
