@@ -466,7 +466,8 @@ async def test_i15_outage_protects_only_open_block(client, closed):
     with pytest.raises(Failed, match=r"^lost"):
         await client("acquire", late)
     await eventually(lambda: not exists(closed, dropped))
-    assert closed.operator.resources.get(dropped).cleaned_ms > back_ms + 2_000  # the rest of its TTL
+    cleaned_ms = await eventually(lambda: closed.operator.resources.get(dropped).cleaned_ms)
+    assert cleaned_ms > back_ms + 2_000  # the rest of its TTL
     assert (state_of(closed, running), state_of(closed, late)) == ("live", None)
     with pytest.raises(Failed, match=r"^lost"):
         await client.leave(running)
