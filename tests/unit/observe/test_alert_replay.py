@@ -227,8 +227,9 @@ def test_a_network_cut_is_critical(tmp_path, services, is_replaced):
         if is_replaced:
             site.scale_out(name, size)
     site.run(10)
-    site.assert_raised(tmp_path, critical=["FleetNotHeard"], warning=["BrakeEngaged"] * ("legacy" in services))
-    site.run(HOUR)
+    if "legacy" not in services:  # the silence wait comes before the brake
+        site.assert_raised(tmp_path, critical=["FleetNotHeard"])
+        site.run(HOUR)
     site.assert_raised(tmp_path, critical=["FleetNotHeard"], warning=["BrakeEngaged"])
 
 
