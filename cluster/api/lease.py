@@ -296,9 +296,8 @@ def _revokes(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
 
 def _revoker(call: Call, request: object, is_foreign: bool) -> str:
     """Nobody, if a client tidies up after its own program. Only an operator's word overrules the locks of blocks."""
-    claimed = getattr(request, "actor", None)
-    is_own = claimed == "" and not (is_foreign or getattr(request, "reason", ""))
-    return "" if is_own else call.actor(claimed or "")
+    claimed, reason = getattr(request, "actor", None), getattr(request, "reason", "")
+    return "" if claimed == "" and not (is_foreign or reason) else call.actor(claimed or "")
 
 
 def _without(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tuple[str, ...]:

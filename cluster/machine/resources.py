@@ -487,10 +487,10 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     """Order an erasure. It also ends the wait for a retry, but a dead letter stays one."""
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
-        metadata = {"leases": str(len(resource.leases))}
+        values = {"leases": str(len(resource.leases))}
         for silence in overdue.silences(state, resource)[:1]:
-            why, metadata["advice"] = f"{why}; {silence.told(state.clock_ms)}", silence.advice
-        return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=tuple(metadata.items()))
+            why, values["advice"] = f"{why}; {silence.told(state.clock_ms)}", silence.advice
+        return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=tuple(values.items()))
     why, advice, left = "", "", resource.cleanups_left
     if not state.will_be_cleaned(resource):
         why = "has no cleanup, or was kept"

@@ -42,9 +42,11 @@ class SessionServiceStub:
     The call renews the session as RenewSession does, and the first response confirms that. Whenever less than half of
     the TTL is left, the node renews it again, until an hour after it would have expired. Each such renewal is judged
     by the stream's credentials, and the brakes count the holder as silent. A response comes at least every 20 seconds,
-    for the sake of proxies. The stream ends with the session. Its own end ends nothing. But if the client's
-    side closes a stream that has no deadline, and no heartbeat is overdue or follows, the brakes count the holder as
-    exited. So keep it open until its successor has answered.
+    for the sake of proxies. The stream ends with the session.
+
+    A session that has had a stream outlives its TTL by its namespace's `silence_wait_ms`, unless its holder has exited.
+    It has if the client's side closes a stream that has no deadline, while heartbeats were on time and none follows.
+    So keep it open until its successor has answered.
 
     Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
     """
@@ -116,9 +118,11 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         The call renews the session as RenewSession does, and the first response confirms that. Whenever less than half of
         the TTL is left, the node renews it again, until an hour after it would have expired. Each such renewal is judged
         by the stream's credentials, and the brakes count the holder as silent. A response comes at least every 20 seconds,
-        for the sake of proxies. The stream ends with the session. Its own end ends nothing. But if the client's
-        side closes a stream that has no deadline, and no heartbeat is overdue or follows, the brakes count the holder as
-        exited. So keep it open until its successor has answered.
+        for the sake of proxies. The stream ends with the session.
+
+        A session that has had a stream outlives its TTL by its namespace's `silence_wait_ms`, unless its holder has exited.
+        It has if the client's side closes a stream that has no deadline, while heartbeats were on time and none follows.
+        So keep it open until its successor has answered.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED, FEATURE_NOT_ENABLED below level 10).
         """
