@@ -189,7 +189,13 @@ export interface HolderRecord {
 export interface NamespaceRecord {
   name: string;
   limits: { leasesMax: number; leasesPerHolderMax: number; resourcesMax: number; sessionsMax: number };
-  cleanup: { graceMsMin: number; attemptsMax: number; retryDelayMsMin: number; retryDelayMsMax: number };
+  cleanup: {
+    graceMsMin: number;
+    attemptsMax: number;
+    retryDelayMsMin: number;
+    retryDelayMsMax: number;
+    silenceWaitMs: number;
+  };
   pause: { paused: boolean; allNamespaces: boolean; reason: string };
   brake: { enabled: boolean; holdersMin: number; share: number; windowMs: number; waitMsMax: number | null };
   brakeState: {

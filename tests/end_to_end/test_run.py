@@ -370,7 +370,7 @@ def test_outage_at_the_end_keeps_the_exit_code(bench, cluster):
     assert result == (9, "", "")
     leases = bench.cli.json(f"lease list --resource {bench.folder}")["leases"]
     for each in leases:  # its node has not seen it exit
-        bench.cli(f"session close {each['session_id']} --yes")
+        bench.cli(f"session close {each['session']} --yes")
     bench.finish()
 
 
