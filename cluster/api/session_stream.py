@@ -10,6 +10,7 @@ from contextlib import aclosing, suppress
 
 from msgspec.structs import replace
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api import access, errors, lease
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.stream_closes import Watched, on_time_ms
@@ -38,6 +39,8 @@ DENIED_S_MAX = 60.0
 
 async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIterator[AttachSessionResponse]:
     require("session_id", request.session_id)
+    if not 0 <= request.heartbeat_ms <= DAY_MS:
+        raise errors.invalid("heartbeat_ms", f"is {request.heartbeat_ms}; it must be 0 (not known) to {DAY_MS}")
     if refusal := call.node.machine.not_enabled([_by_stream(call, request)]):
         raise errors.of_refusal(refusal)
     began_s, stream_id = asyncio.get_running_loop().time(), call.node.draw_id()

@@ -335,8 +335,8 @@ class AttachSessionRequest(_message.Message):
     session_id: _builtins.str
     """The session, 1 to 64 bytes."""
     heartbeat_ms: _builtins.int
-    """The client renews the session at least this often, in milliseconds; 0 if it does not say. The shorter that is, the
-    better a node can tell the client's exit from a cut.
+    """The client renews the session at least this often, in milliseconds, up to 86,400,000 (a day); 0 if it does not say.
+    The shorter that is, the better a node can tell the client's exit from a cut.
     """
     def __init__(
         self,
