@@ -168,7 +168,7 @@ def incarnation_of_answer(message: object) -> Incarnation:
 
 
 def incarnation_of_refusal(error: GarbageTruckError) -> Incarnation:
-    """Read the incarnation from a refusal. Only those about an unknown or ended lease or session carry it."""
+    """Read the incarnation from a refusal. Only those about a missing lease, session or namespace carry it."""
     incarnation = error.metadata.get("incarnation", "")
     if not (incarnation.isascii() and incarnation.isdigit()):
         return UNKNOWN_INCARNATION

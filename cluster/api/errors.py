@@ -168,8 +168,10 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
 )
 """Errors that the API finds by itself, without an operation."""
 
-REASONS_WITH_INCARNATION = frozenset({"LEASE_NOT_FOUND", "LEASE_ENDED", "SESSION_NOT_FOUND", "SESSION_ENDED"})
-"""Reasons that carry the cluster's incarnation, because they may mean something else after a restore."""
+REASONS_WITH_INCARNATION = frozenset(
+    {"LEASE_NOT_FOUND", "LEASE_ENDED", "SESSION_NOT_FOUND", "SESSION_ENDED", "NAMESPACE_NOT_FOUND"}
+)
+"""These carry the cluster's id and incarnation. They mean something else after a restore, or from another cluster."""
 
 
 class CallError(Exception):

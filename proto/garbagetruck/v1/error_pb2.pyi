@@ -92,7 +92,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Check the name and the namespace.
     """
     ERROR_REASON_NAMESPACE_NOT_FOUND: _ErrorReason.ValueType  # 16
-    """The namespace does not exist. Metadata: `namespace`.
+    """The namespace does not exist. Metadata: `namespace`, `cluster_id`, `incarnation`.
     Remedy: Create it with `namespace set`.
     """
     ERROR_REASON_HOLD_NOT_FOUND: _ErrorReason.ValueType  # 17
@@ -377,7 +377,7 @@ ERROR_REASON_RESOURCE_NOT_FOUND: ErrorReason.ValueType  # 15
 Remedy: Check the name and the namespace.
 """
 ERROR_REASON_NAMESPACE_NOT_FOUND: ErrorReason.ValueType  # 16
-"""The namespace does not exist. Metadata: `namespace`.
+"""The namespace does not exist. Metadata: `namespace`, `cluster_id`, `incarnation`.
 Remedy: Create it with `namespace set`.
 """
 ERROR_REASON_HOLD_NOT_FOUND: ErrorReason.ValueType  # 17

@@ -45,6 +45,7 @@ async def test_ended_or_unknown_id_error_names_incarnation(api: Stand) -> None:
     for call in (
         api.sessions.RenewSession(session_pb2.RenewSessionRequest(session_id=session.id)),
         api.sessions.RenewSession(session_pb2.RenewSessionRequest(session_id="unknown")),
+        api.sessions.RenewSession(session_pb2.RenewSessionRequest(namespace="unknown", session_id=session.id)),
         api.leases.Renew(lease_pb2.RenewRequest(lease_id=lease.lease.id)),
         api.leases.Release(lease_pb2.ReleaseRequest(lease_id="unknown")),
         api.leases.GetLease(lease_pb2.GetLeaseRequest(lease_id="unknown")),
