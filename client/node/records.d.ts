@@ -194,7 +194,7 @@ export interface NamespaceRecord {
     attemptsMax: number;
     retryDelayMsMin: number;
     retryDelayMsMax: number;
-    silenceWaitMs: number;
+    silenceWaitMs: number | null;
   };
   pause: { paused: boolean; allNamespaces: boolean; reason: string };
   brake: { enabled: boolean; holdersMin: number; share: number; windowMs: number; waitMsMax: number | null };

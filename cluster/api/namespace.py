@@ -65,7 +65,7 @@ async def delete_namespace(
 def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     machine = view.machine
     usage = machine.usage(namespace.name)
-    silence_wait_ms = namespace.silence_wait_ms if machine.features.silence_waits else 0
+    silence_wait_ms = namespace.silence_wait_ms if machine.features.silence_waits else None
     return namespace_pb2.Namespace(
         name=namespace.name,
         limits=namespace_pb2.NamespaceLimits(**asdict(namespace.limits)),

@@ -10,6 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 import garbagetruck
+from garbagetruck.client import CleanupSettings
+from garbagetruck.client.errors import FeatureNotEnabled
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
 from tests.support.waiting import eventually
@@ -181,6 +183,8 @@ async def test_i3_mixed_versions_compute_same_state(cluster, sources):
         garbagetruck.connect(cluster.endpoints, timeout=30) as truck,
         truck.session(holder="indexer", ttl=60.0) as session,
     ):
+        with pytest.raises(FeatureNotEnabled):
+            await truck.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=1))
         load = Load(truck, session, cluster.files)
         async with asyncio.TaskGroup() as writers:
             for _ in range(WRITERS):

@@ -180,6 +180,13 @@ async def test_no_error_lists_the_prefixes_of_others(api, name):
         assert said.startswith("INVALID_ARGUMENT")
 
 
+@pytest.mark.parametrize("feature_level", [10])
+async def test_older_cluster_has_no_silence_wait_to_write_back(api):
+    found = await api.admin.namespaces.get()
+    assert found.cleanup.silence_wait_ms is None
+    assert await api.admin.namespaces.set(cleanup=found.cleanup) == found.revision + 1
+
+
 @pytest.mark.parametrize("feature_level", [9])
 async def test_older_cluster_keeps_only_what_has_a_lease(api):
     api.bucket.objects.add("ours/named")
