@@ -517,17 +517,27 @@ def close_session(
 
     A holder that is still running loses them. This also ends the wait for a silent holder.
     """
+    if invocation.request_id and session_id[1:]:
+        raise typer.BadParameter("--request-id names one request; close one session with it")
     invocation.confirm(
         f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned."
     )
 
-    async def work(truck: Truck) -> int:
-        total = 0
+    async def work(truck: Truck) -> None:
+        total, refusals = 0, []
         for each in session_id:
-            total += (released := await truck.sessions.close(each, on_behalf=on_behalf))
-            sentence = f"closed {each}; released {counted(released, 'lease')}"
-            print_done(invocation.output, {"id": each, "released": released}, "id", sentence)
-        return total
+            try:
+                total += (released := await truck.sessions.close(each, on_behalf=on_behalf))
+            except Refused as refusal:  # it may have expired since `status` named it
+                refusals.append(refusal)
+            else:
+                sentence = f"closed {each}; released {counted(released, 'lease')}"
+                print_done(invocation.output, {"id": each, "released": released}, "id", sentence)
+        if total and on_behalf:
+            note(f"unless it was silent for its whole TTL, {CLEANUP_WAITS}")
+        for other in refusals[1:]:
+            note(*describe_error(other, invocation, ""))
+        if refusals:
+            raise refusals[0]
 
-    if call(invocation, work) and on_behalf:
-        note(f"unless it was silent for its whole TTL, {CLEANUP_WAITS}")
+    call(invocation, work)

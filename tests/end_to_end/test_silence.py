@@ -160,6 +160,15 @@ def test_i18_printed_command_ends_the_wait_for_a_dead_machine(scene):
     until(lambda: not work.exists(), GOES_S)
 
 
+@pytest.mark.long
+def test_close_goes_on_after_a_session_that_is_gone(scene):
+    session = scene.operator.sessions.open(holder="ann", ttl=60)
+    assert "--request-id" in scene.command(f"session close {session.id} gone --yes --request-id once", "default")
+    assert scene.operator.sessions.get(session.id).state == "active"
+    assert "gone" in scene.command(f"session close gone {session.id} --yes", "default")
+    assert scene.operator.sessions.get(session.id).state == "closed"
+
+
 # -- The kernel is asked -----------------------------------------------------------------------------------------------
 
 
