@@ -549,8 +549,10 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     It bypasses a handler's trash, so it cannot be undone. `trash purge` erases what is in a trash already. A cleanup
     that waits, runs or has failed bypasses the trash from now on, too. A dead letter still needs `cleanup retry`.
 
-    Holds, pauses, brakes, circuit breakers and the waits that protect a holder still apply, and a kept resource stays.
+    Holds, pauses, brakes, circuit breakers and the rest of a released TTL still apply, and a kept resource stays.
     A new lease delays the cleanup. If that lease names the cleanup and lacks --existing, the grace applies again.
+
+    It overrules locks: a file without a lease goes even if a program still has its block open, or writes to it.
     """
     who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
