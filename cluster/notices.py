@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
+from garbagetruck.cluster.machine.overdue import Silence, by_machine
 from garbagetruck.cluster.machine.queries import NamespaceUsage, Queries
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
@@ -54,7 +55,7 @@ CLOCK_SPEED_MIN = 0.9
 OVERDUE_ROWS_MAX = 250
 SILENCES_SHOWN_MAX = 5
 SESSIONS_NAMED_MAX = 200
-"""Of one namespace's silent holders, and of one such holder's sessions. The others follow when those have ended."""
+"""Of one namespace's silent machines, and of one machine's sessions. The others follow when those have ended."""
 
 
 class Severity(StrEnum):
@@ -327,25 +328,33 @@ def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     together, cut_off = machine.silent_together(silences), machine.cut_off_holders()
     for name, group in groupby(sorted(silences, key=attrgetter("namespace")), attrgetter("namespace")):
         some, look = list(group), f"garbagetruck session list -n {name}"
-        is_cut = name in together or "" in together
-        if is_cut or len(some) > SILENCES_SHOWN_MAX:
-            ends_ms = min(each.until_ms for each in some)
-            text = f"{counted(len(some), 'holder')} of namespace {name} went silent without exiting"
+        machines, is_cut = by_machine(some), name in together or "" in together
+        if is_cut or len(machines) > SILENCES_SHOWN_MAX:
+            ends_ms, holders = min(each.until_ms for each in some), {each.holder for each in some}
+            text = f"{counted(len(holders), 'holder')} of namespace {name} went silent without exiting"
             if is_cut:
                 text += f", and {together.get(name) or together['']} at once, so the network may be cut"
             text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
             is_long = (name in cut_off or "" in cut_off) and clock_ms - some[0].heard_ms >= SILENT_MS_MAX
             rank = Severity.CRITICAL if is_long else Severity.WARNING
             yield Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=rank)
-        for each in some[:SILENCES_SHOWN_MAX]:
-            text = (
-                f"{each.holder} in namespace {name} has been silent for {format_remaining(clock_ms - each.heard_ms)}"
-                f" in {counted(len(each.session_ids), 'session')}, whose leases stay, because it may be stopped or cut"
-                f" off{_ends(each.until_ms, clock_ms)}; go on only if those programs are dead"
-            )
-            go_on = f"garbagetruck session close -n {name} {' '.join(each.session_ids[:SESSIONS_NAMED_MAX])}"
-            of_holder = f"{look} --holder={shlex.quote(each.holder)}"
-            yield Notice(Wait.SILENT, text, of_holder, go_on, name, ends_ms=each.until_ms, severity=Severity.INFO)
+        for sessions in machines[:SILENCES_SHOWN_MAX]:
+            yield _silent_machine(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
+
+
+def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
+    name, holders = sessions[0].namespace, sorted({each.holder for each in sessions})
+    ends_ms = min(each.until_ms for each in sessions)
+    later = ", or later while its stream stays open" if any(each.has_stream for each in sessions) else ""
+    text = (
+        f"{', '.join(holders)} in namespace {name} {'have' if holders[1:] else 'has'} been silent for"
+        f" {format_remaining(clock_ms - sessions[-1].heard_ms)} in {counted(len(sessions), 'session')}; the leases"
+        f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later}; go on only if those"
+        " programs are dead"
+    )
+    look += "" if holders[1:] else f" --holder={shlex.quote(holders[0])}"
+    go_on = f"garbagetruck session close -n {name} {' '.join(each.session_id for each in sessions)}"
+    return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
 def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:

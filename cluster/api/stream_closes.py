@@ -17,11 +17,10 @@ from math import inf
 
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency, Gateway, ReadView
+from garbagetruck.cluster.machine.departures import ON_TIME_MS_MAX
 from garbagetruck.cluster.machine.operations import NoteStreamClosed
 
 PING_TIMEOUT_MS = 25_000
-SILENCE_S_MAX = 21.0
-"""Safely below that timeout, and above the longest pause between the heartbeats of a session with a stream."""
 FIRST_PROBE_SHARE, NEXT_PROBE_SHARE = 0.75, 0.06
 """Of the time in which a close shows an exit. HAProxy notices a kill only when it passes on the second response."""
 SETTLE_S_MAX = 1.0
@@ -35,7 +34,7 @@ def on_time_ms(heartbeat_ms: int) -> int:
 
     One may still arrive after a ping was lost. So this time and the pause before it should be below the ping's timeout.
     """
-    return int(min(SILENCE_S_MAX * 1_000, 1.5 * heartbeat_ms or inf))
+    return int(min(ON_TIME_MS_MAX, 1.5 * heartbeat_ms or inf))
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from garbagetruck.cluster.handlers.interface import NotYet
 
 LOCKED_AGAIN_S = 2.0
-"""Nothing tells when a lock ends. Each look that finds one is an entry in the log."""
+"""Nothing tells when a lock ends. The machine lengthens this pause while hundreds of things are locked."""
 
 
 class Doubted(dict[str, str]):

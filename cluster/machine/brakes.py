@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine import departures, kinds, sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     Breaker,
+    Census,
     EndReason,
     EventType,
     FleetBrake,
@@ -39,6 +40,7 @@ from garbagetruck.cluster.machine.model import (
     HolderKey,
     Lease,
     Namespace,
+    Overdue,
     ReportResult,
     Resource,
     Session,
@@ -155,6 +157,16 @@ def note_silence(state: State, session: Session) -> None:
     """Record that a holder's session just became overdue. `judge` and `judge_fleet` follow."""
     departures.note_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
     _note_missing(state, session.namespace, session.holder)
+    stream, counts = state.streams.get(session.id), state.renewers_with_leases
+    if stream is not None and state.features.silence_waits and state.namespaces[session.namespace].silence_wait_ms:
+        in_fleet = sum(count for name, count in counts.items() if count and _is_counted(state.namespaces[name]))
+        state.streams.put(session.id, replace(stream, census=Census(counts.get(session.namespace, 0), in_fleet)))
+
+
+def _without_growth(known: int, scope: str, censuses: Iterable[Census | None]) -> int:
+    """Holders that came during a silence wait must not keep a brake off that would have engaged without it (I18)."""
+    counts = (each.in_fleet if scope == FLEET else each.in_namespace for each in censuses if each is not None)
+    return min([known, *filter(None, counts)])
 
 
 def _note_missing(state: State, namespace_name: str, holder: str) -> None:
@@ -200,7 +212,8 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
         name: state.overdue.holders.get(name, ()) if scope == FLEET else _unheard(state, name) for name in recent
     }
     missing_max = lost + silent + sum(map(len, overdue.values()))
-    known_min = lost + max(0, with_leases - twice_max)
+    censuses = departures.censuses(state, recent)
+    known_min = _without_growth(lost + max(0, with_leases - twice_max), scope, censuses)
     may_be_enough = _too_many(settings, missing_max, known_min - min(missing_max, len(state.arrivals)))
     newcomers = departures.newcomers(state, list(recent)) if may_be_enough else 0
     if not _too_many(settings, missing_max, known_min - min(missing_max, newcomers)):
@@ -212,6 +225,7 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     missing = list(filterfalse(apart.__contains__, missing))
     unheard = silent + len(missing)
     known -= min(lost + unheard, newcomers)  # one in place of each, at most
+    known = min(known, max(lost + unheard, _without_growth(known, scope, censuses)))
     if not _too_many(settings, lost + unheard, known):
         return
     missing += [(name, holder) for name, some in recent.items() for holder in some]
@@ -351,24 +365,27 @@ def count_cut_off(state: State) -> dict[str, int]:
     return found
 
 
-def count_silent_together(state: State, silent: Iterable[tuple[HolderKey, int]]) -> dict[str, int]:
+def count_silent_together(state: State, silent: Iterable[Overdue]) -> dict[str, int]:
     """For each scope, the holders that went silent within one window, if they would be enough for its brake.
 
-    `silent`: each holder with the time at which it was last heard, the earliest first. A brake that is off counts too.
+    `silent`: one session of each holder that is waited for. A brake that is off counts too.
     """
-    scopes: dict[str, list[tuple[HolderKey, int]]] = defaultdict(list)
-    for each in silent:
-        scopes[each[0][0]].append(each)
+    scopes: dict[str, list[Overdue]] = defaultdict(list)
+    for each in sorted(silent, key=lambda each: each.heard_ms):
+        scopes[each.namespace].append(each)
         scopes[FLEET].append(each)
     found = {}
     for scope, some in scopes.items():
         names = list(state.namespaces) if scope == FLEET else [scope]
         settings = (state.fleet or FleetBrake()).settings if scope == FLEET else state.namespaces[scope].brake
-        window_ms, times_ms = max(state.namespaces[each].brake.window_ms for each in names), [each[1] for each in some]
+        window_ms = max(state.namespaces[each].brake.window_ms for each in names)
+        times_ms = [each.heard_ms for each in some]
         count, first = max((bisect_right(times_ms, ms + window_ms) - at, at) for at, ms in enumerate(times_ms))
         known = sum(state.renewers_with_leases.get(each, 0) for each in names) - (len(some) - count)
         known -= min(count, departures.newcomers(state, names))
-        sources = {_source_of(key) for key, _ in some[first : first + count]}
+        together = some[first : first + count]
+        known = _without_growth(known, scope, (state.streams[each.id].census for each in together))
+        sources = {_source_of((each.namespace, each.holder)) for each in together}
         if len(sources) >= settings.holders_min and _too_many(settings, count, known):
             found[scope] = count
     return found

@@ -73,6 +73,7 @@ from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReporte
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.validation import ERROR_BYTES_MAX
+from garbagetruck.cluster.machine.witnesses import PAUSE_MS_PER_LOCK
 
 # -- Claims and reports ------------------------------------------------------------------------------------------------
 
@@ -301,6 +302,7 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
     begins, due_ms = _store_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
     if operation.is_locked:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_locked=True))
+        due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)
     transitions.postpone(state, resource, due_ms)
     if begins:  # the same answer may repeat for years
         state.chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.given(because))

@@ -17,7 +17,7 @@ from itertools import chain, takewhile
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import HolderKey, Lease, Losses, Marked, Session, SessionStream
+from garbagetruck.cluster.machine.model import Census, HolderKey, Lease, Losses, Marked, Session, SessionStream, Span
 from garbagetruck.cluster.machine.operations import NoteStreamClosed, RenewSessions
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
@@ -26,6 +26,8 @@ ROLLOUT_MS = 600_000
 """A holder that arrived at most this long before another was last heard may be its replacement."""
 CLOSE_SHOWN_TTL_MS_MAX = 60_000
 """With a longer TTL, a client before 0.6 sends heartbeats too seldom for the close of its stream to show an exit."""
+ON_TIME_MS_MAX = 21_000
+"""A close that follows a heartbeat by more shows no exit. This is safely below the timeout of the node's pings."""
 SPANS_PER_WINDOW, SPANS_MAX = 8, 64
 """How finely a namespace remembers when its missing holders went silent. Beyond the maximum, the oldest go."""
 
@@ -86,33 +88,45 @@ def note_loss(state: State, lease: Lease) -> int | None:
     key, stream = (lease.namespace, lease.holder), state.streams.get(lease.session_id)
     ended_ms = state.draining[lease.session_id].ended_ms if lease.session_id else lease.deadline_ms
     heard_ms = ended_ms - lease.ttl_ms if stream is None else stream.heard_ms
+    pause_ms = _pause_ms_max(stream, lease.ttl_ms)
     if state.features.silence_waits:
-        _note_span(state, lease.namespace, heard_ms, heard_ms + lease.ttl_ms)
+        census = None if stream is None or stream.is_closed else stream.census
+        _note_span(state, lease.namespace, Span(heard_ms, heard_ms + pause_ms, state.clock_ms, census))
     if stream is not None and stream.is_closed:
         if not _is_missing(state, key):
             state.exits.put(key, Marked(*key))
         return None
     note_silence(state, key, heard_ms, has_stream=stream is not None)
-    if stream is not None and lease.ttl_ms <= CLOSE_SHOWN_TTL_MS_MAX and not losses(state, key[0]).had_stream:
+    if stream is not None and pause_ms <= CLOSE_SHOWN_TTL_MS_MAX and not losses(state, key[0]).had_stream:
         state.losses.put(key[0], replace(losses(state, key[0]), had_stream=True))
     return heard_ms
 
 
-def _note_span(state: State, name: str, from_ms: int, to_ms: int) -> None:
+def _pause_ms_max(stream: SessionStream | None, ttl_ms: int) -> int:
+    """How long after its last heartbeat a holder may have gone silent. Only its TTL tells, unless it named a pace."""
+    return stream.on_time_ms if stream is not None and 0 < stream.on_time_ms < ON_TIME_MS_MAX else ttl_ms
+
+
+def _note_span(state: State, name: str, span: Span) -> None:
     """Record when the holder of a loss went silent, unless a loss of about now has said about the same."""
     old, window_ms = losses(state, name), state.namespaces[name].brake.window_ms
     step_ms = window_ms // SPANS_PER_WINDOW
-    for first_ms, last_ms, lost_ms in reversed(old.spans):
-        if lost_ms + step_ms >= state.clock_ms and first_ms - step_ms <= from_ms and to_ms <= last_ms + step_ms:
+    for each in reversed(old.spans):
+        if max(span.lost_ms - each.lost_ms, each.from_ms - span.from_ms, span.to_ms - each.to_ms) <= step_ms:
             return
-    spans = (*_recent_spans(state, name), (from_ms, to_ms, state.clock_ms))
+    spans = (*_recent_spans(state, name), span)
     state.losses.put(name, replace(old, spans=spans[-SPANS_MAX:]))
 
 
-def _recent_spans(state: State, name: str) -> list[tuple[int, int, int]]:
+def _recent_spans(state: State, name: str) -> list[Span]:
     window_ms = state.namespaces[name].brake.window_ms
     since_ms = state.clock_ms - window_ms - window_ms // SPANS_PER_WINDOW
-    return [each for each in losses(state, name).spans if each[2] >= since_ms]
+    return [each for each in losses(state, name).spans if each.lost_ms >= since_ms]
+
+
+def censuses(state: State, recent: Mapping[str, Collection[str]]) -> list[Census | None]:
+    """Those of the `recent` losses, which are given as for `silent_apart`."""
+    return [each.census for name, some in recent.items() if some for each in _recent_spans(state, name)]
 
 
 def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
@@ -128,8 +142,9 @@ def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[Hol
         name, key = each.namespace, (each.namespace, each.holder)
         if name in recent and each.holder not in recent[name]:
             window_ms, ttl_ms = state.namespaces[name].brake.window_ms, state.sessions[each.id].ttl_ms
-            from_ms, to_ms = each.heard_ms - window_ms, each.heard_ms + ttl_ms + window_ms
-            is_near = any(first_ms <= to_ms and from_ms <= last_ms for first_ms, last_ms, _ in chain(*spans))
+            pause_ms = _pause_ms_max(state.streams.get(each.id), ttl_ms)
+            from_ms, to_ms = each.heard_ms - window_ms, each.heard_ms + pause_ms + window_ms
+            is_near = any(span.from_ms <= to_ms and from_ms <= span.to_ms for span in chain(*spans))
             apart[key] = apart.get(key, True) and not (is_near and each.id in state.leases_by_session)
     return {key for key, is_apart in apart.items() if is_apart}
 

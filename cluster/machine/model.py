@@ -300,6 +300,13 @@ class Overdue(Record, frozen=True):
     """When its holder last renewed it."""
 
 
+class Census(Record, frozen=True):
+    """How many holders the brakes knew when one went silent. They judge it only after its wait. Feature level 11."""
+
+    in_namespace: int
+    in_fleet: int
+
+
 class SessionStream(Record, frozen=True):
     """The latest stream of a session. Feature level 10."""
 
@@ -315,6 +322,8 @@ class SessionStream(Record, frozen=True):
     """A heartbeat is late after this long; 0: never. Feature level 11."""
     steady_ms: int = 0
     """After a late heartbeat, only one from this time on shows that the holder is back. Feature level 11."""
+    census: Census | None = None
+    """Of its latest silence."""
 
 
 class Arrival(Record, frozen=True):
@@ -323,6 +332,15 @@ class Arrival(Record, frozen=True):
     namespace: str
     holder: str
     at_ms: int
+
+
+class Span(Record, frozen=True):
+    """Between which two times a holder went silent, and when it lost a lease. Feature level 11."""
+
+    from_ms: int
+    to_ms: int
+    lost_ms: int
+    census: Census | None
 
 
 class Losses(Record, frozen=True):
@@ -343,8 +361,8 @@ class Losses(Record, frozen=True):
     """When it last ended because of them; 0: never."""
     had_stream: bool = False
     """A silent holder lost a lease although a close of its stream would have shown an exit. Only alerts read it."""
-    spans: tuple[tuple[int, int, int], ...] = ()
-    """For recent losses: between which two times the holder went silent, and when it lost a lease. Feature level 11."""
+    spans: tuple[Span, ...] = ()
+    """Of its recent losses."""
 
 
 class EndedSession(Record, frozen=True):

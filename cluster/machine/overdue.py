@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.cluster.machine import brakes, departures, lockouts
 from garbagetruck.cluster.machine.indexes import TimerKind
-from garbagetruck.cluster.machine.model import HolderKey, Overdue, Resource, Session
+from garbagetruck.cluster.machine.model import Overdue, Resource, Session
 from garbagetruck.cluster.machine.state import State
 
 POSTPONED_MS_MAX = 3_600_000
@@ -110,19 +110,19 @@ def promised_ms(state: State, session: Session) -> int:
 
 
 class Silence(NamedTuple):
-    """Overdue sessions of one holder whose own TTL has passed."""
+    """An overdue session whose own TTL has passed."""
 
+    heard_ms: int
     namespace: str
     holder: str
-    heard_ms: int
+    session_id: str
     until_ms: int
-    session_ids: tuple[str, ...]
     has_stream: bool
-    """A stream still renews one of them, as during a native call."""
+    """Its stream still renews it, as during a native call. That can outlast `until_ms`."""
 
     @property
     def advice(self) -> str:
-        return f"session close {' '.join(self.session_ids)}"
+        return f"session close {self.session_id}"
 
     def told(self, clock_ms: int) -> str:
         silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"
@@ -130,32 +130,32 @@ class Silence(NamedTuple):
 
 
 def silence_of(state: State, session_id: str) -> Silence | None:
-    """None unless the session has leases, and would have expired by now if it were not postponed."""
-    if session_id not in state.overdue.rows or session_id not in state.leases_by_session:
+    """None unless the session is waited for, and would have expired by now otherwise."""
+    if session_id not in state.overdue.rows:
         return None
     session = state.sessions[session_id]
     heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
-    if not heard_ms + session.ttl_ms < state.clock_ms <= until_ms:
+    if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None
+    has_stream = until_ms != session.deadline_ms <= state.clock_ms + session.ttl_ms
     ends_ms = max(until_ms, session.deadline_ms)
-    has_stream = session.deadline_ms <= state.clock_ms + session.ttl_ms < until_ms
-    return Silence(session.namespace, session.holder, heard_ms, ends_ms, (session_id,), has_stream)
+    return Silence(heard_ms, session.namespace, session.holder, session_id, ends_ms, has_stream)
 
 
 def silences(state: State, resource: Resource | None = None) -> list[Silence]:
-    """One for each holder, the earliest first. Without a resource, it reads every overdue session."""
+    """The earliest first. Without a resource, it reads every overdue session."""
     session_ids = state.overdue if resource is None else {state.leases[each].session_id for each in resource.leases}
-    found: dict[HolderKey, list[Silence]] = {}
-    for each in filter(None, (silence_of(state, session_id) for session_id in session_ids)):
-        found.setdefault((each.namespace, each.holder), []).append(each)
-    merged = (
-        Silence(
-            *key,
-            max(each.heard_ms for each in some),
-            max(each.until_ms for each in some),
-            tuple(sorted(each.session_ids[0] for each in some)),
-            any(each.has_stream for each in some),
-        )
-        for key, some in found.items()
-    )
-    return sorted(merged, key=lambda each: (each.heard_ms, each))
+    return sorted(filter(None, (silence_of(state, each) for each in session_ids)))
+
+
+def by_machine(silences: Iterable[Silence]) -> list[list[Silence]]:
+    """Group sorted sessions that went silent together, and whose holders end in the same `@host`. It is only shown."""
+    groups: list[list[Silence]] = []
+    latest: dict[str, list[Silence]] = {}
+    for each in silences:
+        host = each.holder.rpartition("@")[2]
+        if host not in latest or each.heard_ms > latest[host][0].heard_ms + departures.ON_TIME_MS_MAX:
+            latest[host] = []
+            groups.append(latest[host])
+        latest[host].append(each)
+    return groups

@@ -434,13 +434,13 @@ class Queries:
         return self.silent_together(without_streams) | brakes.count_cut_off(self._state)
 
     def silences(self) -> list[overdue.Silence]:
-        """The silent holders that are waited for, the earliest first."""
+        """The silent sessions that are waited for, the earliest first."""
         return overdue.silences(self._state)
 
     def silent_together(self, silences: Iterable[overdue.Silence]) -> dict[str, int]:
         """See `brakes.count_silent_together`. The fleet has the empty name, and may count the same holders again."""
-        silent = (((each.namespace, each.holder), each.heard_ms) for each in silences)
-        return brakes.count_silent_together(self._state, silent)
+        latest = {(each.namespace, each.holder): self._state.overdue[each.session_id] for each in silences}
+        return brakes.count_silent_together(self._state, latest.values())
 
     def locked(self) -> list[Resource]:
         """See `witnesses.locked`."""

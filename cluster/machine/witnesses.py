@@ -1,7 +1,8 @@
 """When a handler asks its store whether a thing is still in use, although no lease says so (I18).
 
 The kernel knows the lock of an open block, and a file system knows when a thing last changed. Either can only put a
-cleanup off, and neither is asked once an operator has ordered it.
+cleanup off, and neither is asked once an operator has ordered it. The release of one holder is no such order if
+the lease of another has expired, because that one may still be at work.
 """
 
 from garbagetruck.base.roots import DRAWN_NAME
@@ -11,6 +12,8 @@ from garbagetruck.cluster.machine.state import State
 
 QUIET_MS_MAX = 10_000
 """A shorter TTL replaces it, so that the things of an ordinary crash are not cleaned later."""
+PAUSE_MS_PER_LOCK = 4
+"""Each look at a lock ends in the log. So the more things are locked, the less often each is looked at."""
 LOCKED_MS_MAX = 600_000
 """An operator hears of a lock that outlasts its lease by more."""
 
@@ -25,7 +28,7 @@ def quiet_ms(state: State, resource: Resource) -> int | None:
     """For how long a due thing must not have changed. 0: only its lock counts. None: nothing is asked."""
     why = resource.why
     is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""  # a holder itself names nobody
-    if resource.grace_ended or is_revoked:
+    if resource.grace_ended or (is_revoked and not resource.lost_a_lease):
         return None
     if not (resource.quiet_ms and resource.is_intact):  # a cleanup that has begun changes the thing itself
         return 0

@@ -199,8 +199,8 @@ async def test_close_is_reported_at_once_and_again_after_a_last_call(api, then, 
 
 async def test_i1_close_after_a_long_silence_may_be_a_timeout(api, settle, monkeypatch):
     """Cluster time stands still here, as in an outage."""
-    assert min(each for key, each in OPTIONS.items() if "timeout" in key) > stream_closes.SILENCE_S_MAX * 1_000
-    monkeypatch.setattr(stream_closes, "SILENCE_S_MAX", 0.05)
+    assert min(each for key, each in OPTIONS.items() if "timeout" in key) > stream_closes.ON_TIME_MS_MAX
+    monkeypatch.setattr(stream_closes, "ON_TIME_MS_MAX", 50)
     monkeypatch.setattr(stream_closes, "FIRST_PROBE_SHARE", 1.0)
     monkeypatch.setattr(session_stream, "QUIET_S_MIN", 0.06)
     _, stream = await attached(api, ttl_ms=3_600_000)

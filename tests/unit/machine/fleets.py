@@ -36,12 +36,12 @@ class Fleet:
         for number in range(services):
             self.join(number)
 
-    def join(self, number: int, ttl_ms: int = TTL_MS, *, has_lease: bool = True) -> None:
-        log = self.log
+    def join(self, number: int, ttl_ms: int = TTL_MS, *, has_lease: bool = True, holder: str = "") -> None:
+        log, holder = self.log, holder or f"service-{number}"
         log.namespace = self.places[number % len(self.places)]
-        session = log.session(f"service-{number}", ttl_ms)
+        session = log.session(holder, ttl_ms)
         if has_lease:
-            log.lease(f"r{number}", f"service-{number}", session=session.id, cleanup=file(f"f{number}"))
+            log.lease(f"r{number}", holder, session=session.id, cleanup=file(f"f{number}"))
         self.sessions[number] = (log.namespace, session.id)
 
     def set_brake(self, **settings: float) -> None:

@@ -136,6 +136,29 @@ def test_status_and_explain_name_the_command_that_ends_the_wait():
     assert (hosts.ready(), hosts.notices()) == ({"r0"}, [])
 
 
+def test_one_command_covers_what_went_silent_together_on_a_machine():
+    hosts = Hosts(0)
+    for number, holder in enumerate(("temp@a", "ann@a", "temp@b", "temp@a")):
+        hosts.start(number, holder=holder)
+    hosts.cut(0, 1, 2)
+    hosts.run(MINUTE_MS)
+    hosts.cut(3)
+    hosts.run(MINUTE_MS)
+    found = [each for each in hosts.notices() if each.go_on]
+    closed = [[number for number, (_, its) in hosts.sessions.items() if its in each.go_on] for each in found]
+    assert closed == [[0, 1], [2], [3]]
+    assert found[0].description.startswith("ann@a, temp@a in namespace default have been silent")
+
+
+def test_i18_status_names_a_holder_whose_stream_outlasts_the_wait():
+    hosts = Hosts(1)
+    hosts.wait(1_000)
+    hosts.cut(0)
+    hosts.run(2 * TTL_MS)
+    (notice,) = hosts.notices()
+    assert "while its stream stays open" in notice.description
+
+
 def test_i12_refused_holder_gets_its_hold_at_once():
     hosts = Hosts(1)
     log = hosts.log
@@ -144,14 +167,15 @@ def test_i12_refused_holder_gets_its_hold_at_once():
     assert [each.id for each in log.machine.resource("default", "r0").holds] == [REFUSED_HOLD]
 
 
-@pytest.mark.parametrize("namespaces", [1, 2])
-def test_machines_that_die_minutes_apart_engage_no_brake(namespaces):
-    hosts = Hosts(6, namespaces=namespaces)
+@pytest.mark.parametrize(("namespaces", "ttl_ms"), [(1, TTL_MS), (2, TTL_MS), (1, 10 * MINUTE_MS)])
+def test_machines_that_die_minutes_apart_engage_no_brake(namespaces, ttl_ms):
+    hosts = Hosts(0, namespaces=namespaces)
+    hosts.start(*range(6), ttl_ms=ttl_ms)
     for number in range(6):
         hosts.cut(number)
         hosts.skip(5 * MINUTE_MS)
         assert not hosts.log.machine.cut_off_holders()
-    for _ in range(6):
+    for _ in range(7):
         hosts.skip(10 * MINUTE_MS)
         assert not hosts.is_braked()
     assert len(hosts.ready()) == 6
@@ -204,6 +228,29 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
     hosts.skip(HOUR_MS)
     assert hosts.is_braked()
     assert not hosts.ready()
+
+
+def test_mass_cut_with_a_long_ttl_stays_critical_under_its_brake():
+    hosts = Hosts(1)
+    hosts.wait(MINUTE_MS)
+    hosts.start(1, 2, 3, ttl_ms=5 * MINUTE_MS)
+    hosts.cut(1, 2, 3)
+    hosts.skip(7 * MINUTE_MS)
+    assert (hosts.leased(), hosts.log.machine.cut_off_holders()) == ({0}, {"default": 3})
+
+
+@pytest.mark.parametrize("namespaces", [1, 6])
+@pytest.mark.parametrize(("count", "is_most"), [(8, True), (16, False)])
+def test_i18_hosts_that_come_during_the_wait_change_no_brake(namespaces, count, is_most):
+    hosts = Hosts(count, namespaces=namespaces)
+    hosts.wait(3 * MINUTE_MS)
+    hosts.cut(*range(count - 5, count))
+    hosts.run(MINUTE_MS)
+    hosts.start(*range(100, 118))
+    hosts.run(MINUTE_MS)
+    assert bool(hosts.log.machine.cut_off_holders()) is is_most
+    hosts.skip(5 * MINUTE_MS)
+    assert (hosts.is_braked(), len(hosts.ready())) == (is_most, 0 if is_most else 5)
 
 
 def test_older_cluster_does_not_wait():

@@ -65,6 +65,12 @@ def test_i18_operator_overrules_the_witnesses():
     assert asked(log) is asked(log, "other") is None
 
 
+def test_i18_operators_release_says_nothing_of_a_holder_whose_lease_expired():
+    log = orphaned()
+    log.one(log.revoking(log.lease(DRAWN, "reader").id))
+    assert asked(log) == 10_000
+
+
 def test_i18_status_names_a_lock_after_ten_minutes():
     def commands(*, may_name=True):
         found = notices.held_back(log.machine, log.at_ms, {}, (), may_name=lambda _: may_name)
@@ -81,3 +87,13 @@ def test_i18_status_names_a_lock_after_ten_minutes():
     log.lease(DRAWN)
     assert commands() == []
     integrity.check(log.machine)
+
+
+def test_many_locks_are_asked_less_often():
+    log, names = MachineDriver().begin(), [f"r{number}" for number in range(300)]
+    for name in names:
+        log.release(log.lease(name, cleanup=file(name)).id)
+    log.advance(2)
+    for name in names:
+        log.one(replace(log.postponing(name, again_in_ms=1_000), is_locked=True))
+    assert [log.resource(each).due_ms - log.at_ms for each in ("r0", "r299")] == pytest.approx([1_000, 1_200], abs=2)
