@@ -333,7 +333,8 @@ def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             ends_ms, holders = min(each.until_ms for each in some), {each.holder for each in some}
             text = f"{counted(len(holders), 'holder')} of namespace {name} went silent without exiting"
             if is_cut:
-                text += f", and {together.get(name) or together['']} at once, so the network may be cut"
+                number = together.get(name) or f"in all namespaces {together['']}"
+                text += f", and {number} at once, so the network may be cut"
             text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
             is_long = (name in cut_off or "" in cut_off) and clock_ms - some[0].heard_ms >= SILENT_MS_MAX
             rank = Severity.CRITICAL if is_long else Severity.WARNING

@@ -9,14 +9,12 @@ Invariants:
   it; a network cut does.
 - A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
 - Once a holder has lost a lease, those that are `overdue` or miss their heartbeats count as missing, too. Those that
-  went silent at another time do not count at all.
+  went silent at another time do not count at all, nor does a late loss that `cuts` found to be no part of a cut.
 - Replacements never count against silent holders: they neither keep a brake off, nor end it.
 - A brake holds only orphans that lost a lease by expiry. A released lease has no holder that could be cut off.
 - An open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
 """
 
-from bisect import bisect_right
-from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator
 from itertools import filterfalse, islice, takewhile
 from math import ceil
@@ -32,7 +30,7 @@ from garbagetruck.cluster.machine import departures, kinds, sentences
 from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     Breaker,
-    Census,
+    CutVerdict,
     EndReason,
     EventType,
     FleetBrake,
@@ -40,7 +38,6 @@ from garbagetruck.cluster.machine.model import (
     HolderKey,
     Lease,
     Namespace,
-    Overdue,
     ReportResult,
     Resource,
     Session,
@@ -134,6 +131,8 @@ def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     heard_ms = departures.note_loss(state, lease) if state.features.departures else None
     if heard_ms is not None and kind is HEARTBEAT:
         _engage_for_straggler(state, state.namespaces[namespace_name], heard_ms, lease.ttl_ms)
+    if heard_ms is not None and departures.went_silent_alone(state, lease):
+        return
     recent = state.expired_holders.setdefault(namespace_name, {})
     recent.pop(holder, None)
     recent[holder] = state.clock_ms
@@ -157,16 +156,11 @@ def note_silence(state: State, session: Session) -> None:
     """Record that a holder's session just became overdue. `judge` and `judge_fleet` follow."""
     departures.note_silence(state, (session.namespace, session.holder), state.heard_ms(session), has_stream=True)
     _note_missing(state, session.namespace, session.holder)
-    stream, counts = state.streams.get(session.id), state.renewers_with_leases
-    if stream is not None and state.features.silence_waits and state.namespaces[session.namespace].silence_wait_ms:
-        in_fleet = sum(count for name, count in counts.items() if count and _is_counted(state.namespaces[name]))
-        state.streams.put(session.id, replace(stream, census=Census(counts.get(session.namespace, 0), in_fleet)))
 
 
-def _without_growth(known: int, scope: str, censuses: Iterable[Census | None]) -> int:
+def without_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
     """Holders that came during a silence wait must not keep a brake off that would have engaged without it (I18)."""
-    counts = (each.in_fleet if scope == FLEET else each.in_namespace for each in censuses if each is not None)
-    return min([known, *filter(None, counts)])
+    return min([known, *filter(None, (each.known(scope) for each in verdicts))])
 
 
 def _note_missing(state: State, namespace_name: str, holder: str) -> None:
@@ -212,11 +206,11 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
         name: state.overdue.holders.get(name, ()) if scope == FLEET else _unheard(state, name) for name in recent
     }
     missing_max = lost + silent + sum(map(len, overdue.values()))
-    censuses = departures.censuses(state, recent)
-    known_min = _without_growth(lost + max(0, with_leases - twice_max), scope, censuses)
-    may_be_enough = _too_many(settings, missing_max, known_min - min(missing_max, len(state.arrivals)))
+    verdicts = departures.verdicts(state, recent)
+    known_min = without_growth(lost + max(0, with_leases - twice_max), scope, verdicts)
+    may_be_enough = too_many(settings, missing_max, known_min - min(missing_max, len(state.arrivals)))
     newcomers = departures.newcomers(state, list(recent)) if may_be_enough else 0
-    if not _too_many(settings, missing_max, known_min - min(missing_max, newcomers)):
+    if not too_many(settings, missing_max, known_min - min(missing_max, newcomers)):
         return  # too few even for the smallest possible total, so skip the exact count
     apart = departures.silent_apart(state, recent)
     with_leases -= sum(holder in state.renewed_leases[name] for name, holder in apart)
@@ -225,11 +219,11 @@ def _engage_if_needed(state: State, scope: str, settings: BrakeSettings | FleetS
     missing = list(filterfalse(apart.__contains__, missing))
     unheard = silent + len(missing)
     known -= min(lost + unheard, newcomers)  # one in place of each, at most
-    known = min(known, max(lost + unheard, _without_growth(known, scope, censuses)))
-    if not _too_many(settings, lost + unheard, known):
+    known = min(known, max(lost + unheard, without_growth(known, scope, verdicts)))
+    if not too_many(settings, lost + unheard, known):
         return
     missing += [(name, holder) for name, some in recent.items() for holder in some]
-    if state.features.holders_by_host and len(set(map(_source_of, missing))) + silent < settings.holders_min:
+    if state.features.holders_by_host and len(set(map(source_of, missing))) + silent < settings.holders_min:
         return
     if scope == FLEET:
         reason = sentences.fleet_brake_engaged(lost, known, unheard)
@@ -271,7 +265,7 @@ def _lost_with_leases_max(state: State, name: str) -> int:
     return min(lost, count + state.event_index - event_index)
 
 
-def _source_of(key: HolderKey) -> HolderKey:
+def source_of(key: HolderKey) -> HolderKey:
     """Under grants, each service of a host has its own holder of temporary things. Together they count as one."""
     _, is_temporary, host = key[1].partition(TEMPORARY_HOLDER)
     return ("", host) if is_temporary else key
@@ -365,32 +359,6 @@ def count_cut_off(state: State) -> dict[str, int]:
     return found
 
 
-def count_silent_together(state: State, silent: Iterable[Overdue]) -> dict[str, int]:
-    """For each scope, the holders that went silent within one window, if they would be enough for its brake.
-
-    `silent`: one session of each holder that is waited for. A brake that is off counts too.
-    """
-    scopes: dict[str, list[Overdue]] = defaultdict(list)
-    for each in sorted(silent, key=lambda each: each.heard_ms):
-        scopes[each.namespace].append(each)
-        scopes[FLEET].append(each)
-    found = {}
-    for scope, some in scopes.items():
-        names = list(state.namespaces) if scope == FLEET else [scope]
-        settings = (state.fleet or FleetBrake()).settings if scope == FLEET else state.namespaces[scope].brake
-        window_ms = max(state.namespaces[each].brake.window_ms for each in names)
-        times_ms = [each.heard_ms for each in some]
-        count, first = max((bisect_right(times_ms, ms + window_ms) - at, at) for at, ms in enumerate(times_ms))
-        known = sum(state.renewers_with_leases.get(each, 0) for each in names) - (len(some) - count)
-        known -= min(count, departures.newcomers(state, names))
-        together = some[first : first + count]
-        known = _without_growth(known, scope, (state.streams[each.id].census for each in together))
-        sources = {_source_of((each.namespace, each.holder)) for each in together}
-        if len(sources) >= settings.holders_min and _too_many(settings, count, known):
-            found[scope] = count
-    return found
-
-
 def forget_namespace(state: State, name: str) -> None:
     """Drop what the brakes know about a namespace that is removed."""
     for holder in state.renewers.get(name, ()):
@@ -403,7 +371,7 @@ def forget_namespace(state: State, name: str) -> None:
     departures.forget_namespace(state, name)
 
 
-def _too_many(settings: BrakeSettings | FleetSettings, missing: int, known: int) -> bool:
+def too_many(settings: BrakeSettings | FleetSettings, missing: int, known: int) -> bool:
     return missing >= settings.holders_min and missing > settings.share * known
 
 
@@ -457,7 +425,7 @@ def note_return(state: State, namespace_name: str, holder: str) -> None:
     del missing[holder]
     namespace = state.namespaces[namespace_name]
     known = namespace.brake_known_holders
-    if not (_too_many(namespace.brake, len(missing), known) if known else missing):
+    if not (too_many(namespace.brake, len(missing), known) if known else missing):
         release(state, namespace_name, sentences.holders_returned(len(missing), known), returning=True)
 
 
@@ -555,7 +523,7 @@ def judge_fleet(state: State, *, alarmed: bool) -> None:
     if state.fleet is not fleet or not fleet.engaged or state.clock_ms < fleet.checked_ms + FLEET_CHECK_MS:
         return
     missing, silent, known = len(state.fleet_missing), _silent(state), fleet.known_holders
-    if _too_many(fleet.settings, missing + silent, known):
+    if too_many(fleet.settings, missing + silent, known):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:
         release(state, FLEET, sentences.fleet_returned(missing, known, silent), returning=True)

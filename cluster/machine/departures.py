@@ -17,7 +17,16 @@ from itertools import chain, takewhile
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import Census, HolderKey, Lease, Losses, Marked, Session, SessionStream, Span
+from garbagetruck.cluster.machine.model import (
+    CutVerdict,
+    HolderKey,
+    Lease,
+    Losses,
+    Marked,
+    Session,
+    SessionStream,
+    Span,
+)
 from garbagetruck.cluster.machine.operations import NoteStreamClosed, RenewSessions
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
@@ -90,8 +99,8 @@ def note_loss(state: State, lease: Lease) -> int | None:
     heard_ms = ended_ms - lease.ttl_ms if stream is None else stream.heard_ms
     pause_ms = _pause_ms_max(stream, lease.ttl_ms)
     if state.features.silence_waits:
-        census = None if stream is None or stream.is_closed else stream.census
-        _note_span(state, lease.namespace, Span(heard_ms, heard_ms + pause_ms, state.clock_ms, census))
+        verdict = None if stream is None or stream.is_closed else stream.verdict
+        _note_span(state, lease.namespace, Span(heard_ms, heard_ms + pause_ms, state.clock_ms, verdict))
     if stream is not None and stream.is_closed:
         if not _is_missing(state, key):
             state.exits.put(key, Marked(*key))
@@ -112,7 +121,8 @@ def _note_span(state: State, name: str, span: Span) -> None:
     old, window_ms = losses(state, name), state.namespaces[name].brake.window_ms
     step_ms = window_ms // SPANS_PER_WINDOW
     for each in reversed(old.spans):
-        if max(span.lost_ms - each.lost_ms, each.from_ms - span.from_ms, span.to_ms - each.to_ms) <= step_ms:
+        beyond_ms = max(span.lost_ms - each.lost_ms, each.from_ms - span.from_ms, span.to_ms - each.to_ms)
+        if beyond_ms <= step_ms and span.verdict == each.verdict:
             return
     spans = (*_recent_spans(state, name), span)
     state.losses.put(name, replace(old, spans=spans[-SPANS_MAX:]))
@@ -124,9 +134,18 @@ def _recent_spans(state: State, name: str) -> list[Span]:
     return [each for each in losses(state, name).spans if each.lost_ms >= since_ms]
 
 
-def censuses(state: State, recent: Mapping[str, Collection[str]]) -> list[Census | None]:
-    """Those of the `recent` losses, which are given as for `silent_apart`."""
-    return [each.census for name, some in recent.items() if some for each in _recent_spans(state, name)]
+def verdicts(state: State, recent: Mapping[str, Collection[str]]) -> list[CutVerdict]:
+    """Those on the `recent` losses, which are given as for `silent_apart`."""
+    spans = (each for name, some in recent.items() if some for each in _recent_spans(state, name))
+    return [each.verdict for each in spans if each.verdict]
+
+
+def went_silent_alone(state: State, lease: Lease) -> bool:
+    """Whether the silence that ends this lease was no part of a cut, and is too old to belong to one of now."""
+    stream = state.streams.get(lease.session_id)
+    if stream is None or stream.verdict is None or stream.verdict.in_namespace != 0 or stream.verdict.in_fleet:
+        return False
+    return stream.heard_ms + lease.ttl_ms + 2 * state.namespaces[lease.namespace].brake.window_ms < state.clock_ms
 
 
 def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:

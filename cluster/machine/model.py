@@ -300,11 +300,15 @@ class Overdue(Record, frozen=True):
     """When its holder last renewed it."""
 
 
-class Census(Record, frozen=True):
-    """How many holders the brakes knew when one went silent. They judge it only after its wait. Feature level 11."""
+class CutVerdict(Record, frozen=True):
+    """Whether a silence was part of a cut, as `cuts` found when its wait began. Feature level 11."""
 
-    in_namespace: int
-    in_fleet: int
+    in_namespace: int | None = None
+    """How many holders were known, if so many went silent that the brake is needed; 0: too few; None: not judged."""
+    in_fleet: int | None = None
+
+    def known(self, scope: str) -> int | None:
+        return self.in_namespace if scope else self.in_fleet
 
 
 class SessionStream(Record, frozen=True):
@@ -322,8 +326,8 @@ class SessionStream(Record, frozen=True):
     """A heartbeat is late after this long; 0: never. Feature level 11."""
     steady_ms: int = 0
     """After a late heartbeat, only one from this time on shows that the holder is back. Feature level 11."""
-    census: Census | None = None
-    """Of its latest silence."""
+    verdict: CutVerdict | None = None
+    """On its latest silence."""
 
 
 class Arrival(Record, frozen=True):
@@ -340,7 +344,7 @@ class Span(Record, frozen=True):
     from_ms: int
     to_ms: int
     lost_ms: int
-    census: Census | None
+    verdict: CutVerdict | None
 
 
 class Losses(Record, frozen=True):

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cluster.machine import brakes, departures, lockouts
+from garbagetruck.cluster.machine import brakes, cuts, departures, lockouts
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import Overdue, Resource, Session
 from garbagetruck.cluster.machine.state import State
@@ -63,6 +63,8 @@ def _note(state: State, session: Session) -> bool:
     if session.id in state.overdue:
         return False
     state.overdue.put(session.id, Overdue(session.id, session.namespace, session.holder, state.heard_ms(session)))
+    if (stream := state.streams.get(session.id)) and stream.verdict:
+        state.streams.put(session.id, replace(stream, verdict=None))
     brakes.note_silence(state, session)
     return True
 
@@ -75,6 +77,7 @@ def outlives(state: State, session: Session) -> bool:
     if (deadline_ms := _waited_until_ms(state, session)) < state.clock_ms:
         return False
     _note(state, session)
+    cuts.judge(state, session)
     _move(state, session, deadline_ms)
     return True
 
@@ -122,7 +125,7 @@ class Silence(NamedTuple):
 
     @property
     def advice(self) -> str:
-        return f"session close {self.session_id}"
+        return f"session close -n {self.namespace} {self.session_id}"
 
     def told(self, clock_ms: int) -> str:
         silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"

@@ -17,6 +17,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import (
     brakes,
+    cuts,
     departures,
     expectations,
     features,
@@ -438,9 +439,8 @@ class Queries:
         return overdue.silences(self._state)
 
     def silent_together(self, silences: Iterable[overdue.Silence]) -> dict[str, int]:
-        """See `brakes.count_silent_together`. The fleet has the empty name, and may count the same holders again."""
-        latest = {(each.namespace, each.holder): self._state.overdue[each.session_id] for each in silences}
-        return brakes.count_silent_together(self._state, latest.values())
+        """See `cuts.count`. The fleet has the empty name, and may count the same holders again."""
+        return cuts.count(self._state, (self._state.overdue[each.session_id] for each in silences))
 
     def locked(self) -> list[Resource]:
         """See `witnesses.locked`."""
@@ -563,7 +563,8 @@ class Queries:
                 wait.until_ms - clock_ms if wait else each.remaining_ms
                 for each, wait in zip(sample, waited, strict=True)
             )
-            return HolderView(name, count, silent_ms, min(left), is_silent or any(waited))
+            is_silent |= any(waited) and silent_ms > min(each.ttl_ms for each in sample)
+            return HolderView(name, count, silent_ms, min(left), is_silent)
 
         def heard_ms(lease: LeaseView) -> int:
             if lease.session_id in state.overdue:

@@ -129,6 +129,7 @@ def test_status_and_explain_name_the_command_that_ends_the_wait():
     (notice,) = hosts.notices()
     assert notice.description.startswith("service-0 in namespace default has been silent for 5m")
     assert notice.go_on == f"garbagetruck session close -n default {session}"
+    assert [f"garbagetruck {each.advice}" for each in log.machine.silences()] == [notice.go_on]
     end = log.machine.end_by_leases(log.machine.resource("default", "r0"))
     assert (end.kind, end.until_ms) == (Wait.SILENT, notice.ends_ms + 1)
     log.one(CloseSession(log.at_ms, "default", session, on_behalf=True, actor="ann"))
@@ -251,6 +252,56 @@ def test_i18_hosts_that_come_during_the_wait_change_no_brake(namespaces, count, 
     assert bool(hosts.log.machine.cut_off_holders()) is is_most
     hosts.skip(5 * MINUTE_MS)
     assert (hosts.is_braked(), len(hosts.ready())) == (is_most, 0 if is_most else 5)
+
+
+@pytest.mark.parametrize("others", ["replacements", "long dead"])
+def test_i18_cut_is_judged_without_replacements_and_dead_machines(others):
+    hosts = Hosts(3)
+    hosts.wait(10 * MINUTE_MS)
+    hosts.start(3, 4, 5)
+    for number in (3, 4, 5) if others == "long dead" else ():
+        hosts.cut(number)
+        hosts.run(2 * MINUTE_MS)
+    hosts.cut(0, 1, 2)
+    hosts.run(MINUTE_MS)
+    hosts.start(*range(100, 109))
+    hosts.skip(11 * MINUTE_MS)
+    assert hosts.is_braked()
+    assert not hosts.ready() & {"r0", "r1", "r2"}
+
+
+def test_few_dead_machines_engage_no_brake_when_the_others_have_finished():
+    hosts = Hosts(8)
+    hosts.wait(5 * MINUTE_MS)
+    hosts.cut(5, 6, 7)
+    hosts.run(MINUTE_MS)
+    for number in range(5):
+        hosts.log.release(*hosts.lease_of("default", number))
+    assert not hosts.log.machine.cut_off_holders()
+    hosts.skip(5 * MINUTE_MS)
+    assert (hosts.is_braked(), len(hosts.ready())) == (False, 8)
+
+
+@pytest.mark.parametrize("killed", [(1, 2), (1, 2, 3, 4)])
+def test_old_death_does_not_join_a_deployment(killed):
+    hosts = Hosts(1)
+    hosts.wait(5 * MINUTE_MS)
+    hosts.cut(0)
+    hosts.run(MINUTE_MS)
+    hosts.start(1, 2, 3, 4)
+    hosts.skip(4 * MINUTE_MS - 3 * TTL_MS)
+    hosts.replace(len(killed), "later", killed=killed)
+    assert (hosts.is_braked(), len(hosts.ready())) == (False, 1 + len(killed))
+
+
+def test_holder_with_a_running_program_is_not_listed_as_silent():
+    hosts = Hosts(0)
+    for number, holder in enumerate(("temp@a", "temp@a", "temp@b")):
+        hosts.start(number, holder=holder)
+    hosts.cut(1, 2)
+    hosts.run(MINUTE_MS)
+    found, _ = hosts.log.machine.holders_of("default", "", 10, hosts.log.at_ms)
+    assert [each.is_silent for each in found] == [False, True]
 
 
 def test_older_cluster_does_not_wait():
