@@ -129,6 +129,10 @@ class CleanupResolver(Protocol):
         """The roots and buckets of all handlers, each with its handler's name."""
         return ()
 
+    def built_in_roots(self) -> Sequence[TemporaryRoot]:
+        """Those of them that need no call of a plug-in, which might fail."""
+        return ()
+
     def per_host_handlers(self) -> Sequence[str]:
         """The handlers whose workers have roots of their own."""
         return ()

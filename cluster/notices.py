@@ -19,7 +19,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
-from garbagetruck.base.waits import Wait
+from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP, Wait
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
@@ -38,6 +38,7 @@ from garbagetruck.cluster.status import NodeRole, NodeStatus
 
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
+RELEASE_BRAKE = "--release-brake --reason 'holders are gone'"
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
@@ -90,6 +91,7 @@ class Notice:
     handler: str = ""
     ends_ms: int = 0
     severity: Severity = Severity.WARNING
+    keep_all: str = ""
 
 
 class Overdue(NamedTuple):
@@ -314,12 +316,28 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if for_all_ms is not None:
         text = f"the cluster was restored, so cleanups{but} wait for holders that the backup may lack"
         yield notice(for_all_ms, text, f"{LIST} -A")
+    in_doubt = machine.in_doubt()
     for name, left_ms in waits_ms.items():
+        end_wait = f"{RESUME} -n {name} --end-wait --reason 'not needed'"
         if left_ms > (for_all_ms or 0):
             text = f"cleanups in namespace {name}{but} wait for tickets and timers that the restore may have lost"
             yield notice(
-                left_ms, text, f"garbagetruck cleanup preview -n {name}", f"{RESUME} -n {name} --end-wait", name
+                left_ms, text, f"garbagetruck cleanup preview -n {name}", end_wait * (name not in in_doubt), name
             )
+        if number := in_doubt.get(name):
+            yield _in_doubt(name, number, end_wait * (machine.wait_left_ms(name) is None))
+
+
+def _in_doubt(name: str, number: int, end_wait: str) -> Notice:
+    """`end_wait` is empty while it would also give up lost tickets."""
+    look = f"garbagetruck resource list -n {name} --state in_doubt"
+    keep = f"garbagetruck {LEASE_TO_KEEP} -n {name} -- | xargs -r garbagetruck {KEEP_LEASES} -n {name}"
+    text = (
+        f"namespace {name} has {counted(number, 'thing')} in doubt, because the restore may have lost keeps; keep those"
+        " that your application needs, which scan --references finds (see `garbagetruck docs disaster-recovery`), or keep"
+        f" them all{'; going on deletes the rest' if end_wait else ''}"
+    )
+    return Notice(Wait.RESTORED, text, look, end_wait, name, keep_all=f"{look} -o name | xargs -rd '\\n' {keep}")
 
 
 def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -387,7 +405,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         if fleet.engaged and ends_ms:
             state += "; cleanups after expired leases are paused, for up to each namespace's limit"
         text = f"the brake of the whole fleet {state}{_ends(ends_ms, clock_ms)}"
-        go_on = f"{RESUME} -A --release-brake" if fleet.engaged else ""
+        go_on = f"{RESUME} -A {RELEASE_BRAKE}" if fleet.engaged else ""
         rank = severity("", fleet.since_ms, engaged=fleet.engaged)
         yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=rank)
     for each in machine.namespaces():
@@ -400,7 +418,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
                     f"; cleanups after expired leases are paused for up to {format_remaining(each.brake_wait_ms_max)}"
                 )
             text = f"the brake of namespace {each.name} {state}{_ends(ends_ms, clock_ms)}"
-            go_on = f"{RESUME} -n {each.name} --release-brake" if each.brake_engaged else ""
+            go_on = f"{RESUME} -n {each.name} {RELEASE_BRAKE}" if each.brake_engaged else ""
             rank = severity(each.name, each.brake_since_ms, engaged=each.brake_engaged)
             yield Notice(Wait.BRAKE, text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms, severity=rank)
 

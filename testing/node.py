@@ -120,6 +120,7 @@ class TestNode(Node):
             handlers=self._handlers,
             memory=None,
             on_fatal=on_fatal,
+            has_lasting_roots=False,
         )
 
     async def begin(self, base_folder: str) -> None:

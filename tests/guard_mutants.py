@@ -26,6 +26,11 @@ def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.note_expiry):
 
 
 MUTANTS = {
+    "nothing-is-in-doubt": (
+        "cluster.machine.doubts.covers",
+        lambda *_: False,
+        "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
+    ),
     "an-older-lease-asks-its-resource-too-late": (
         "cluster.machine.brakes.note_expiry",
         _reading_the_kind_late,

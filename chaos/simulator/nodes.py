@@ -151,6 +151,7 @@ class SimulatedNode(RaftNode):
             handlers=context.make_handlers(self),
             memory=HostMemory(host),
             on_fatal=self.on_fatal,
+            has_lasting_roots=False,
         )
 
     def _wall_ns(self) -> int:

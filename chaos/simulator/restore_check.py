@@ -1,8 +1,8 @@
 """Checks that a new incarnation deletes nothing by itself (I9).
 
 The product's code begins the incarnation from a restored state, and its machine runs for the longest TTL. Every lease
-must have its full TTL again. Nothing may be cleaned until an operator resumes cleanups, and the longest TTL has passed
-once more. Every keep must still be remembered (I14).
+must have its full TTL again. Nothing may be cleaned, even after an operator has resumed cleanups and the longest TTL
+has passed once more. Every keep must still be remembered (I14).
 """
 
 from collections.abc import Callable, Iterator
@@ -53,7 +53,7 @@ class RestoreCheck:
         for each in leases:
             if (left_ms := min(waits.values()) if each.session_id else waits[each.namespace]) < each.ttl_ms:
                 return self._fail(f"I9: cleanups wait {left_ms} ms after a restore, and a TTL is {each.ttl_ms} ms")
-        return self._pass(min(waits.values()) - STEP_MS, "before the longest TTL has run once more")
+        return self._pass(max(waits.values()) + STEP_MS, "before anybody has ended the doubt")
 
     def _leases(self) -> Iterator[LeaseView]:
         for namespace in self._machine.namespaces():

@@ -335,7 +335,8 @@ def resume(
         typer.Option("--release-brake", help="Also release the namespace's brake, or with -A the cluster-wide one."),
     ] = False,
     end_wait: Annotated[
-        bool, typer.Option("--end-wait", help="Only end the namespace's wait after a restore. It shows what then goes.")
+        bool,
+        typer.Option("--end-wait", help="After a restore, let go of what waits or is in doubt. It lifts no pause."),
     ] = False,
     reason: Reason = "",
 ) -> None:
@@ -374,6 +375,9 @@ def resume(
 
 def _confirm_end_of_wait(invocation: Invocation) -> None:
     async def waiting(truck: Truck) -> list[str]:
+        for notice in (await truck.status()).cleanup.held_back:
+            if notice.keep_all and notice.namespace == invocation.namespace:
+                note(f"Warning: {printable(notice.description)}")
         return [each.resource async for each in truck.cleanups.preview(within=0) if each.blocked_by in WAITS_OF_RESTORE]
 
     names = call(invocation, waiting)
@@ -381,7 +385,8 @@ def _confirm_end_of_wait(invocation: Invocation) -> None:
         note(printable(name))
     note(f"{counted(len(names), 'thing')} due now; `cleanup preview -n {invocation.namespace} --all` shows all to come")
     invocation.confirm(
-        f"What is due in {invocation.namespace} will be deleted, even if a lost ticket or timer was for it."
+        f"What is due or in doubt in {invocation.namespace} will be deleted once it has no lease, even if the restore has "
+        "lost a keep, ticket or timer of it."
     )
 
 
@@ -591,6 +596,8 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
         if story.kept:
             erase = completed(about(invocation, resource, cleanups_in(story.resource)), ERASING)
             note(f"Warning: {resource} was kept, and what was kept stays. {erase}")
+        if story.resource and story.resource.in_doubt:
+            note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
     return await truck.resources.get(resource)
 
 
@@ -861,13 +868,17 @@ async def _find(
     due. `moved`: only those that have a new target.
     """
     found: dict[str, PendingCleanup] = {}
+    in_doubt = 0
     for some in filter(None, (states[:1], states[1:])):
         async for each in filters.listing(truck, some, min(PAGE_ITEMS_MAX, limit + 1)):
-            if moved and not each.new_target:
-                continue
-            if len(found) == limit:
-                return [*found.values()], True
-            found[each.resource] = each
+            if each.in_doubt and states == ERASABLE:
+                in_doubt += 1
+            elif each.new_target or not moved:
+                if len(found) == limit:
+                    return [*found.values()], True
+                found[each.resource] = each
+    if in_doubt:
+        note(f"Warning: this leaves out {counted(in_doubt, 'thing')} in doubt after a restore; name each to erase it")
     return [*found.values()], False
 
 

@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -117,6 +118,7 @@ def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     unkeep: Unkeep = False,
     root: Root = "",
     unkeep_all: UnkeepAll = False,
+    more: Annotated[list[str] | None, typer.Argument(metavar="MORE", help="With --existing: more resources.")] = None,
 ) -> None:
     """Lease a resource, so that it is not cleaned.
 
@@ -126,6 +128,9 @@ def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     wanted = _acquire_arguments(
         ttl, holder, cleanup, label, grace, existing=existing, unkeep="all" if unkeep_all else unkeep, root=root
     )
+    if more:
+        _acquire_existing(invocation, [resource, *more], **wanted)
+        return
 
     async def work(truck: Truck) -> shapes.Fields:
         lease, _ = await _acquire(truck, invocation, resource, **wanted)
@@ -133,6 +138,20 @@ def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
     fields = call(as_sign_of_life(invocation), work)
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
+
+
+def _acquire_existing(invocation: Invocation, names: list[str], **wanted: Any) -> None:
+    """Each name is leased or refused separately."""
+    if wanted["cleanup"] or not wanted["existing"]:
+        raise typer.BadParameter(
+            f"{names[1]!r} is a second resource; several go with --existing, and without --cleanup"
+        )
+    del wanted["hosting"]
+    requests = [LeaseRequest(resource=name, **wanted) for name in names]
+    invocation = replace(as_sign_of_life(invocation), resource="")
+    answers = call(invocation, lambda truck: truck.acquire_many(requests, request_id=invocation.request_id))
+    refused = {name: each for name, each in zip(names, answers, strict=True) if not isinstance(each, Lease)}
+    _print_each(invocation, [shapes.lease(each) for each in answers if isinstance(each, Lease)], refused, COLUMNS)
 
 
 async def _acquire(

@@ -1,6 +1,7 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -60,7 +61,8 @@ app.add_typer(resource_import.app)
 UNHOLDS_AT_ONCE_MAX = 32
 STATES = [state.value for state in ResourceState if state not in (ResourceState.UNKNOWN, ResourceState.CLEANED)]
 """The states that can be listed. A cleaned resource can only be read by name."""
-
+IN_DOUBT = "in_doubt"
+"""It is chosen like a state, although a resource in any state can be in doubt."""
 
 COLUMNS = (
     Column("RESOURCE"),
@@ -101,7 +103,9 @@ def list_(
     invocation: Invocation,
     state: Annotated[
         list[str] | None,
-        typer.Option("--state", metavar="STATE", help=f"Only in this state; may be repeated: {', '.join(STATES)}."),
+        typer.Option(
+            "--state", metavar="STATE", help=f"Only in this state; may be repeated: {', '.join(STATES)}, {IN_DOUBT}."
+        ),
     ] = None,
     prefix: Prefix = "",
     hold: Annotated[str, chooser(metavar="ID", help="Only resources that have this hold.")] = "",
@@ -114,12 +118,15 @@ def list_(
 
     `cleanup list --state done` lists the cleaned ones.
     """
-    states = [ResourceState(each) for each in read_choices(state, STATES, "state")]
+    chosen = read_choices(state, [*STATES, IN_DOUBT], "state")
+    states = [] if IN_DOUBT in chosen else [ResourceState(each) for each in chosen]
 
     def listing(truck: Truck, size: int) -> Listing[Resource]:
         found = truck.resources.list(
             states=states, name_prefix=prefix, labels=invocation.labels, search=search, page_size=size
         )
+        if IN_DOUBT in chosen:
+            found = _only(found, lambda each: each.in_doubt or each.state in chosen)
         return _with_hold(found, hold)
 
     print_listing(invocation, "resources", across_namespaces(invocation, listing), shapes.to_json, COLUMNS, "resource")
@@ -249,12 +256,15 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
 
 
 def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:
+    return _only(listing, lambda each: any(hold.id == hold_id for hold in each.holds)) if hold_id else listing
+
+
+def _only(listing: Listing[Resource], matches: Callable[[Resource], bool]) -> Listing[Resource]:
     async def read(_size: int, token: str) -> Page[Resource]:
         page = await listing.page(token)
-        held = tuple(each for each in page.items if any(hold.id == hold_id for hold in each.holds))
-        return Page(held, page.next_page_token)
+        return Page(tuple(filter(matches, page.items)), page.next_page_token)
 
-    return Listing(read, 0) if hold_id else listing
+    return Listing(read, 0)
 
 
 @command(

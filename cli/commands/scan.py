@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -34,7 +33,7 @@ from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
 from garbagetruck.cli.scan.inventory import SAMPLES_MAX, Inventory, ThingClass
 from garbagetruck.cli.scan.objects import Objects
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
-from garbagetruck.cli.scan.trials import Trial
+from garbagetruck.cli.scan.trials import Trial, keep_commands
 
 app = typer.Typer()
 
@@ -202,8 +201,10 @@ def _finish(
     if problem := comparison.store.doubt(comparison.base):
         doubts[Doubt.UNVERIFIED] = problem
     fields = report.fields_of(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
-    report.print_report(invocation.output, fields | {"on_trial": list(map(asdict, trials))})
-    for line in chain(_remarks(comparison, used), _trial_warnings(trials)):
+    keeps = list(keep_commands(invocation, trials))
+    on_trial = [{key: getattr(each, key) for key in ("namespace", "resource", "command")} for each in trials]
+    report.print_report(invocation.output, fields | {"on_trial": on_trial, "keep_commands": keeps})
+    for line in chain(_remarks(comparison, used), _doubt_warnings(invocation, trials, keeps), _trial_warnings(trials)):
         note(line)
     for each in doubts.values():
         note(f"Warning: {each}")
@@ -238,7 +239,15 @@ def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
         yield f"Warning: only references protect what was kept {f'before {since}' if since else 'long ago'}"
 
 
+def _doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
+    if number := sum(each.in_doubt for each in trials):
+        yield f"Warning: the references name {counted(number, 'thing')} in doubt, which the end of the wait would delete"
+    if not invocation.output.is_structured:
+        yield from (f"To keep what they name, run `{each}`" for each in keeps)
+
+
 def _trial_warnings(trials: list[Trial]) -> Iterator[str]:
+    trials = [each for each in trials if not each.in_doubt]
     for each in trials[:SAMPLES_MAX]:
         yield (
             f"Warning: {each.resource!r} is referenced, but on trial: it is deleted unless a program holds it. "

@@ -535,6 +535,7 @@ def _print_restored(invocation: Invocation, fields: Fields) -> None:
         note(fields["may_be_missing"])
         for step, each in enumerate(fields["next"], start=1):
             note(f"{step}. {each}")
+        note(fields["doubt"])
     else:
         print_done(invocation.output, fields, "data_dir", "")
 
@@ -543,7 +544,7 @@ def _flat(fields: Fields) -> list[tuple[str, object]]:
     plain = [(key, value) for key, value in fields.items() if not isinstance(value, dict | list)]
     source = [(f"from_{key}", value) for key, value in fields["source"].items()]
     wait = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
-    return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "wait_ms"}), ("wait", wait)]
+    return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "doubt", "wait_ms"}), ("wait", wait)]
 
 
 def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:

@@ -20,7 +20,7 @@ from garbagetruck.cli.arguments.flags import Invocation, Output, chooser, comman
 from garbagetruck.cli.calling import call
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import command_text, completed
+from garbagetruck.cli.output.advice import command_text, completed, completed_pipe
 from garbagetruck.cli.output.render import Column, local_time, note, print_line, print_one, print_rows, say
 from garbagetruck.client import ClusterStatus, Event, Truck
 
@@ -105,6 +105,8 @@ def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
     for key in ("look", "go_on"):
         if notice[key]:
             notice[key] = command_text(there, notice[key].removeprefix("garbagetruck "))
+    if "keep_all" in notice:
+        notice["keep_all"] = completed_pipe(there, notice["keep_all"])
 
 
 def _causes(cleanup: shapes.Fields) -> list[str]:
@@ -195,6 +197,8 @@ def _notices(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
     for each in notices[:NOTICES_SHOWN_MAX]:
         yield f"{title}: {CRITICAL if each['severity'] == 'critical' else ''}{each['description']}"
         yield f"  look:  {each['look']}"
+        if "keep_all" in each:
+            yield f"  keep all: {each['keep_all']}"
         if each["go_on"]:
             yield f"  go on: {each['go_on']}"
     if len(notices) > NOTICES_SHOWN_MAX:

@@ -91,14 +91,14 @@ SHAPES: Mapping[type, Shape] = {
         renamed={"name": "resource"},
         computed={"steps": lambda record: record.steps and _steps(record)},
         null_if_empty="target orphaned_ms due_ms cleaned_ms last_error kept_by outcome_detail",
-        only_if_set="steps trash_until_at",
+        only_if_set="steps trash_until_at in_doubt",
         left_out="step_outcomes",
     ),
     client.PendingCleanup: Shape(
         computed={"steps": lambda record: record.steps and _steps(record)},
         inlined="cleanup",
         null_if_empty="due_ms blocked_by blocked_because last_error outcome_detail last_holder new_target",
-        only_if_set="steps",
+        only_if_set="steps in_doubt",
         left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
     ),
     client.Hold: Shape(null_if_empty="until_ms"),
@@ -123,7 +123,7 @@ SHAPES: Mapping[type, Shape] = {
     client.AccessStatus: Shape(null_if_empty="grants_digest grants_problem"),
     client.Refusals: Shape(null_if_empty="grant"),
     client.CleanupStatus: Shape(null_if_empty="pause_reason record_since_ms"),
-    client.Notice: Shape(null_if_empty=EVERY_KEY),
+    client.Notice: Shape(null_if_empty=EVERY_KEY, only_if_set="keep_all"),
     client.KeepStatus: Shape(null_if_empty="since_ms"),
     client.Bounds: Shape(
         null_if_empty="stories_ms_max namespaces_max leases_per_resource_max holds_per_resource_max history_mib_max"
@@ -145,7 +145,7 @@ DONE = Shape(
     null_if_empty="last_holder fencing_token",
     only_if_set="trash_until_at",
     left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because blocked_advice last_error"
-    " claim revision new_target steps step_outcomes expected_end labels",
+    " claim revision new_target steps step_outcomes expected_end labels in_doubt",
 )
 """A `PendingCleanup` as a row of the record of deletions."""
 

@@ -51,6 +51,8 @@ class Comparison:
         self._links: list[str] = []
         self._known_links: list[str] = []
         """The links that the cluster tracks or keeps. They count as references to what they lead to."""
+        self._unlisted: list[str] = []
+        """The references that name no listed thing. A link or an empty folder can be in doubt, too."""
 
     async def read_store(self, truck: Truck, advance: Advance) -> None:
         await self._name_host(truck)
@@ -169,7 +171,10 @@ class Comparison:
 
     def conclude(self) -> None:
         inventory, store = self.inventory, self.store
-        inventory.cover(store.behind_links(inventory.unmatched, self._known_links) if self.base else ())
+        linked = store.behind_links(inventory.unmatched, self._known_links) if self.base else ()
+        if self.keeps.keeps_since_ms or not self.keeps.keeps_remembered:  # otherwise there was no restore
+            self._unlisted = [*inventory.unmatched, *linked]
+        inventory.cover(linked)
         if isinstance(store, ListedStore):
             inventory.cover_upwards()
         else:
@@ -192,6 +197,7 @@ class Comparison:
                 inventory.mention(thing, place)
         links = list(filter(mentions.place_of, self._links))
         if linked := self.store.behind_links(links, ()) if links else None:
+            self._unlisted += [*links, *linked]
             for key, thing in inventory.things.items():
                 if not linked.isdisjoint([key, *folders_above(key)]):
                     inventory.mention(thing, "a list, through a symbolic link")
@@ -199,9 +205,15 @@ class Comparison:
     async def read_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
         things = self.inventory.things.items()
         keys = (key for key, thing in things if thing.kind is ThingClass.TRACKED and thing.is_used)
-        if not (used := {each for key in keys for each in (key, *folders_above(key))}):
-            return []
-        return await find_trials(truck, invocation, self._template.handler, lambda x: self._key_of_reference(x) in used)
+        used = {each for key in keys for each in (key, *folders_above(key))}
+        unlisted = set(self._unlisted)
+        above = {each for key in unlisted for each in folders_above(key)}
+
+        def is_used(target: str, in_doubt: bool) -> bool:
+            key = self._key_of_reference(target)
+            return key in used or (in_doubt and (key in above or not unlisted.isdisjoint((key, *folders_above(key)))))
+
+        return await find_trials(truck, invocation, self._template.handler, is_used) if used or unlisted else []
 
     def _scanned_name(self, key: str, written: str) -> str | None:
         """The name of a reference in the store. None if it lies outside the scanned part."""

@@ -6,6 +6,7 @@ import os
 import stat
 import sys
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
@@ -162,12 +163,28 @@ class Folder(Store):
     @override
     def behind_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
         inside = (name for name in chain(names, links, self._outer_links) if not name.startswith(OUTSIDE))
-        found = {real for name in inside if (real := self._resolved(name)) is not None and real != name}
+        found = {each for name in inside for each in self._way_of(name)}
         left = set(self._links)
         while used := {link for link in left if any(each in names or each in found for each in folders_above(link))}:
-            found |= {real for real in map(self._resolved, used) if real is not None}
+            found |= {each for link in used for each in self._way_of(link)}
             left -= used
         return found
+
+    def _way_of(self, name: str) -> Iterator[str]:
+        """Where links lead a name, and the links on the way: the folder of each is needed, too."""
+        if (real := self._resolved(name)) == name:
+            return
+        if real is not None:
+            yield real
+        paths, links = [Path(self._start + name)], set[Path]()
+        while paths:
+            for step in ((path := paths.pop()), *path.parents):
+                if (link := Path(self._real_folder(str(step.parent)), step.name)) not in links:
+                    with suppress(OSError):  # it is no link
+                        paths.append(link.parent / link.readlink())
+                        links.add(link)
+        inside = {str(each).removeprefix(self._start) for each in links if each.is_relative_to(self._start)}
+        yield from inside - {name}
 
     def _resolved(self, name: str) -> str | None:
         """None if it leads out of the folder."""

@@ -106,6 +106,8 @@ export interface ResourceRecord extends CleanupProgress {
   holds: HoldRecord[];
   /** The holder that made it permanent while others had leases on it. */
   keptBy: string;
+  /** A restore may have lost its keep, so it is not cleaned until an operator says so. */
+  inDoubt: boolean;
   createdMs: ClusterTime;
   createdWallMs: WallTime;
 }
@@ -114,6 +116,7 @@ export interface CleanupRecord extends CleanupProgress {
   resource: string;
   /** What holds it back, such as "hold", "paused", "brake" or "no_worker"; and the same in a sentence. */
   blockedBy: string;
+  inDoubt: boolean;
   blockedBecause: string;
   /** The commands that remove it, such as "resource forget". */
   blockedAdvice: string[];

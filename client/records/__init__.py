@@ -283,6 +283,8 @@ class Resource:
     """Until when its target is in the handler's trash; of several, the latest. 0: nothing went into a trash."""
     expected_end: ExpectedEnd | None = None
     """None once it is cleaned, and from a node before version 0.4."""
+    in_doubt: bool = False
+    """A restore may have lost its keep, so it is not cleaned until an operator says so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +330,8 @@ class PendingCleanup:
     expected_end: ExpectedEnd | None = None
     """As in `Resource`."""
     labels: Mapping[str, str] = field(default_factory=dict)
+    in_doubt: bool = False
+    """As in `Resource`."""
 
 
 class Verdict(StrEnum):

@@ -236,6 +236,8 @@ class Notice:
     ends_wall_ms: int
     severity: str = ""
     """One of "critical" (somebody must act tonight), "warning" and "info". Empty from a node before version 0.5."""
+    keep_all: str = ""
+    """For things in doubt after a restore: a pipe of commands that keeps them all."""
 
 
 @dataclass(frozen=True, slots=True)

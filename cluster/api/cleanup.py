@@ -1,6 +1,6 @@
 """CleanupService: list and preview cleanups, and apply operators' decisions."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 
@@ -171,6 +171,8 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
             raise
     await call.require_namespace()
     refusals = await _wrong_targets(call, operations)
+    if verdict is OperatorVerdict.NOW:
+        refusals.update(_in_doubt(call, operations))
     for position, operation in enumerate(operations):
         try:
             call.rights.need(OPERATE, namespace, operation.resource)
@@ -289,6 +291,17 @@ def _pending(call: Call, view: ReadView, missing: MissingHandlers, resource: Res
         target = _present_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
     return message
+
+
+def _in_doubt(call: Call, erasures: Sequence[SettleCleanup]) -> Iterator[tuple[int, Refused]]:
+    """Whoever erases many things relies on kept ones being left out."""
+    machine = call.node.machine
+    for position, each in enumerate(erasures):
+        if isinstance(known := machine.resource(each.namespace, each.resource), Resource) and machine.is_in_doubt(
+            known
+        ):
+            why = f"a restore may have lost the keep of {each.resource!r}; to erase it anyway, name it to cleanup now"
+            yield position, Refused(Reason.NOT_IN_GRACE, why, "resource")
 
 
 async def _wrong_targets(call: Call, operations: Sequence[SettleCleanup]) -> dict[int, Refused]:

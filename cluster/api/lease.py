@@ -243,7 +243,19 @@ async def _release(
             operation = replace(operation, unanswered=True)
     elif request.moved_away and call.node.machine.features.moved_things:
         operation = replace(operation, moved_away=True)
-    return _with_denied(await call.submit(operation, LeasesReleased), denied)
+    unsafe = await _unsafe_keeps(call, ids) if request.keep_resource and places.taken_roots(call) else None
+    outcome = _with_denied(await call.submit(operation, LeasesReleased), denied)
+    return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
+
+
+async def _unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
+    machine, found = (await call.read()).machine, {}
+    for position, lease_id in enumerate(ids):
+        lease = machine.lease(lease_id, machine.clock_ms)
+        resource = lease and machine.resource(call.namespace, lease.resource)
+        if isinstance(resource, Resource) and (refusal := places.rival_refusal(call, resource.cleanups)):
+            found[position] = refusal
+    return found
 
 
 def _leases_of_acquires(call: Call, request: lease_pb2.BatchReleaseRequest) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ Invariants:
 import asyncio
 import posixpath
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote
@@ -26,11 +26,13 @@ from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import (
     ANY_HANDLER,
     CleanupSpec,
+    Conflict,
     MemberRecord,
     MemberRole,
     StoreRecord,
     worker_prefix,
 )
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.store_comparison import Sights
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 
@@ -121,6 +123,27 @@ def _roots(call: Call) -> Iterator[tuple[str, TemporaryRoot]]:
 def _recorded(call: Call, handler: str, root: TemporaryRoot) -> StoreRecord | None:
     row = call.node.machine.stores().get(handler)
     return next((each for each in (row.stores if row else ()) if each.name == root.name), None)
+
+
+def taken_roots(call: Call) -> dict[str, str]:
+    """How the targets begin in each root that another cluster or incarnation cleans, and who that is."""
+    taken = {}
+    for root in call.node.cleanups.built_in_roots():
+        conflict = call.node.machine.root_conflict(root.id)
+        if root.rival:
+            taken[f"file:{root.real}/"] = root.rival
+        elif conflict and conflict.kind is not Conflict.AHEAD:
+            taken[f"file:{root.real}/"] = f"the root belongs to incarnation {conflict.incarnation}; connect to that one"
+    return taken
+
+
+def rival_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refused | None:
+    """The answer to a keep in one of the `taken_roots`. It is recorded anyway, as the root may return (I12)."""
+    for start, why in taken_roots(call).items():
+        for target in map(call.node.cleanups.own_spelling, cleanups):
+            if target.startswith(start):
+                return Refused(Reason.INVALID_ARGUMENT, f"this cluster cannot protect {target}: {why}")
+    return None
 
 
 def lacking(handler: str) -> CallError:

@@ -288,6 +288,8 @@ def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: in
         history_mib_max=machine.history_mib_max,
         keeps_mib_max=keeps.bytes_max // MIB,
     )
-    since_wall_ms = machine.time_of_day(keeps.since_ms) if keeps.since_ms else 0
-    kept = message_of(cluster_pb2.KeepStatus, keeps, since_wall_ms=since_wall_ms)
+    since_ms = keeps.complete_since_ms
+    kept = message_of(
+        cluster_pb2.KeepStatus, keeps, since_ms=since_ms, since_wall_ms=since_ms and machine.time_of_day(since_ms)
+    )
     status.MergeFrom(message_of(cluster_pb2.ClusterStatus, summary, cleanup=cleanup, keeps=kept, bounds=bounds))

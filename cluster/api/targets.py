@@ -46,8 +46,8 @@ async def inspect_targets(
         if size_bytes > pages.RESPONSE_BYTES_MAX:
             break
     keeps = machine.keeps()  # last, because the memory may have lost keeps meanwhile
-    response.keeps_remembered, response.keeps_since_ms = keeps.remembered, keeps.since_ms
-    response.keeps_since_wall_ms = machine.time_of_day(keeps.since_ms) if keeps.since_ms else 0
+    response.keeps_remembered, response.keeps_since_ms = keeps.remembered, keeps.complete_since_ms
+    response.keeps_since_wall_ms = keeps.complete_since_ms and machine.time_of_day(keeps.complete_since_ms)
     return response
 
 

@@ -373,6 +373,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             operation := replace(asked, is_destination=request.is_destination, is_repeat=request.earlier_token > 0)
         )
         (outcome,) = await call.commit((operation,))
+        outcome = places.rival_refusal(call, (thing.cleanup,)) or outcome
         if isinstance(outcome, TargetKept):
             return temporary_pb2.KeepResponse(place=thing.place, token=outcome.token)
         assert isinstance(outcome, Refused), outcome

@@ -320,6 +320,8 @@ def _write_shared(
         message.last_error = resource.last_error
     if resource.claim is not None:
         message.claim.CopyFrom(claim_message(resource.claim))
+    if machine.is_in_doubt(resource):
+        message.in_doubt = True
     _write_steps(message, resource)
 
 

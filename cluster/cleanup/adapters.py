@@ -121,6 +121,12 @@ class RegistryResolver(CleanupResolver):
         return [(each.settings.name, root) for each in handlers for root in each.handler.list_temporary_roots()]
 
     @override
+    def built_in_roots(self) -> Sequence[TemporaryRoot]:
+        return [
+            root for each in self._registry.handlers if each.built_in for root in each.handler.list_temporary_roots()
+        ]
+
+    @override
     def per_host_handlers(self) -> Sequence[str]:
         handlers = self._registry.handlers
         return [

@@ -167,7 +167,10 @@ class HandlerRegistry:
         self._comparisons: Mapping[str, Comparison] = {}
         self._undecided: Container[str] = ()
         self._recorded: Container[str] = ()
+        self._root_problems: Mapping[str, str] = {}
         self._disabled: dict[str, str] = {}
+        self.are_roots_clear: Callable[[str], bool] | None = None
+        """Set by whoever compares the roots with the log. It reports through `take_root_problems`."""
         self._starting = asyncio.Lock()
         """Handlers start one at a time, because each compares its roots with the others'."""
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -203,7 +206,9 @@ class HandlerRegistry:
 
     def serves(self, name: str) -> bool:
         """Whether a cleanup of this handler may begin. One with new stores waits until other voters see them, too."""
-        return name not in self._disabled and name not in self._undecided
+        if name in self._disabled or name in self._undecided:
+            return False
+        return self.are_roots_clear is None or self.are_roots_clear(name)
 
     def check(self) -> list[tuple[str, str]]:
         """The problems of each handler's environment, with its name, for `config check`. Changes nothing."""
@@ -367,8 +372,8 @@ class HandlerRegistry:
         return {name: own if any(each.prefix for each in own) else stand_in(name) for name, own in sights.items()}
 
     def stores_seen(self, name: str) -> Stores:
-        """The handler's stores as the cluster would record them; none while it cannot reach them."""
-        if name in self._unreachable or (registered := self._handlers.get(name)) is None:
+        """The handler's stores as the cluster would record them; none while it cannot reach them, or use a root."""
+        if name in self._unreachable or name in self._root_problems or (registered := self.find(name)) is None:
             return ()
         return self._comparisons.get(name, _NOT_COMPARED).stores or self.stores_of(registered)
 
@@ -385,6 +390,12 @@ class HandlerRegistry:
     ) -> None:
         self._comparisons, self._undecided, self._recorded = comparisons, undecided, recorded
         self._update_disabled()
+
+    def take_root_problems(self, problems: Mapping[str, str]) -> None:
+        if problems != self._root_problems:
+            self._root_problems = problems
+            self.on_seen()
+            self._update_disabled()
 
     async def _keep_looking(self, registered: Registered) -> None:
         name, sight = registered.settings.name, self._sights[id(registered.handler)]
@@ -428,7 +439,7 @@ class HandlerRegistry:
 
     def _update_disabled(self) -> None:
         differing = {name: each.problem for name, each in self._comparisons.items() if each.problem}
-        before, self._disabled = self._disabled, differing | self._unreachable
+        before, self._disabled = self._disabled, {**self._root_problems, **differing, **self._unreachable}
         for name in self._handlers:
             was, reason = before.get(name, NOT_STARTED), self._disabled.get(name)
             if reason not in (None, was, NOT_STARTED):

@@ -42,7 +42,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         8: "the memory of keeps, handlers that keep, and resources that are taken back",
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
         10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
-        11: "waits for silent holders, and for things that are locked or still written",
+        11: "waits for silent holders, and for things that are locked, still written, or in doubt after a restore",
     }
 )
 """What a level added, for people."""
@@ -234,6 +234,10 @@ class Features:
     """
     witnesses = Since(11)
     """The state records which cleanups wait for a lock, and which must not meet a writer: see `witnesses`."""
+    doubts = Since(11)
+    """What a restore has brought back is cleaned only at an operator's word: see `doubts`."""
+    root_conflicts = Since(11)
+    """The state records the roots that know another history than the log."""
 
 
 @lru_cache(maxsize=16)

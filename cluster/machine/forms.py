@@ -140,6 +140,7 @@ FORMS = (
     Form(71, 4, op.CloseBreaker, "reason"),
     Form(72, 4, op.SetFleetBrake, "given"),
     Form(73, 9, op.RecordStores, "rows"),
+    Form(133, 11, op.NoteRootConflict, "conflict"),
     Form(50, 1, op.SetNamespace, "given"),
     Form(83, 7, op.SetNamespace, "brake_wait_ms_max"),
     Form(130, 11, op.SetNamespace, "silence_wait_ms"),

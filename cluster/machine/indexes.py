@@ -19,7 +19,7 @@ import msgspec
 import xxhash
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.model import Resource, ResourceKey
+from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, Resource, ResourceKey
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -405,6 +405,10 @@ class Queue(NamedTuple):
     lost_a_lease: bool
     tried: bool
     drawn_in: int
+    incarnation: int
+    doubt_token: int
+    erased_in: int
+    """The last three decide whether they are in doubt: see `doubts.covers`."""
 
 
 _queue = lru_cache(maxsize=256)(Queue)
@@ -413,7 +417,15 @@ _queue = lru_cache(maxsize=256)(Queue)
 
 def queue_of(resource: Resource) -> Queue:
     assert resource.cleanup is not None, "what is due has a cleanup"
-    return _queue(resource.cleanup.handler, resource.lost_a_lease, resource.attempts > 0, resource.drawn_in)
+    return _queue(
+        resource.cleanup.handler,
+        resource.lost_a_lease,
+        resource.attempts > 0,
+        resource.drawn_in,
+        resource.generation >> TOKEN_COUNTER_BITS,
+        resource.doubt_token,
+        resource.erased_in,
+    )
 
 
 class ReadyIndex:

@@ -46,10 +46,12 @@ class KeepFacts:
     bytes_max: int = 0
     budget_is_set: bool = False
     """False in an upgraded cluster, until an operator sets one. It may be 0."""
+    complete_since_ms: int = 0
+    """`since_ms` tells only what the budget has cost. This also allows for the keeps that a restore may have lost."""
 
 
 def facts(state: State) -> KeepFacts:
-    keeping, table = state.keeping, state.keeps
+    keeping, table, restore = state.keeping, state.keeps, state.restores.get(state.incarnation)
     if keeping is None:
         return KeepFacts()
     return KeepFacts(
@@ -60,6 +62,7 @@ def facts(state: State) -> KeepFacts:
         since_ms=keeping.since_ms,
         bytes_max=keeping.mib_max << 20,
         budget_is_set=True,
+        complete_since_ms=max(keeping.since_ms, restore.clock_ms + 1 if restore else 0),
     )
 
 

@@ -253,6 +253,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.OpenBreaker: brakes.open_breaker,
     operations.CloseBreaker: brakes.close_breaker,
     operations.RecordStores: stores.record,
+    operations.NoteRootConflict: stores.note_conflict,
     operations.SetFleetBrake: brakes.set_fleet_brake,
     operations.BoundStories: sweep.bound_stories,
     operations.EnterEpoch: membership.enter_epoch,

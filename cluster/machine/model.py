@@ -544,6 +544,10 @@ class Resource(Record, frozen=True):
     """The incarnation in which its name was drawn, if that began with a recent restore. Feature level 10."""
     quiet_ms: int = 0
     """Its holder has died, so it goes only once it has not changed for this long. Feature level 11."""
+    doubt_token: int = 0
+    """The `Doubt.token` under which a holder has registered it anew. Feature level 11, like the next."""
+    erased_in: int = 0
+    """The incarnation in which an order to erase it has ended the doubt about it."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -1115,6 +1119,39 @@ class NamespaceWait(Record, frozen=True):
     namespace: str
     wait_ms: int
     until_ms: int | None = None
+
+
+class Doubt(Record, frozen=True):
+    """Which things of a namespace are in doubt after a restore: see `doubts`. Feature level 11."""
+
+    namespace: str
+    token: int
+    """Tells this doubt from those that an operator has ended."""
+    generation_max: int
+    """It covers no later resource."""
+    before_incarnation: int = 0
+    """It covers all resources of earlier incarnations. 0: it covers only what was registered anew."""
+
+
+class Conflict(StrEnum):
+    """What a root's memory of the log has shown."""
+
+    AHEAD = "ahead"
+    """It knows entries of this incarnation that the log lacks."""
+    SUPERSEDED = "superseded"
+    """A later incarnation has taken it over."""
+    CONTESTED = "contested"
+    """Another incarnation had it first, and ran on after the restore."""
+
+
+class RootConflict(Record, frozen=True):
+    """Why nothing is cleaned in a root: see `cleanup/root_watch.py`. Feature level 11."""
+
+    id: str
+    """The root's id, or its path if it has none."""
+    kind: Conflict
+    incarnation: int
+    """The one that the root names."""
 
 
 class AwaitedHold(Record, frozen=True):

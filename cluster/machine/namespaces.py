@@ -4,7 +4,17 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, keeps, membership, overdue, quarantine, resources, sentences, sweep
+from garbagetruck.cluster.machine import (
+    brakes,
+    doubts,
+    keeps,
+    membership,
+    overdue,
+    quarantine,
+    resources,
+    sentences,
+    sweep,
+)
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -122,6 +132,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     ):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)
+    doubts.end(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)
     return Acknowledged()
 

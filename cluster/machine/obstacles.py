@@ -3,7 +3,7 @@
 A claim is refused for the first of these:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. It has a hold.
-3. A pause, a brake or a quarantine stops its namespace, or a brake may be about to: see `_stops_in`.
+3. A pause, a brake, a quarantine or a doubt stops it, or a brake may be about to: see `_stops_in`.
 4. The sweep is behind, at a feature level without a fair sweep.
 5. The circuit breaker of its handler is open.
 
@@ -20,7 +20,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine import brakes, keeps, kinds, overdue, quarantine, resources, sentences
+from garbagetruck.cluster.machine import brakes, doubts, keeps, kinds, overdue, quarantine, resources, sentences
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -40,6 +40,7 @@ from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 OVERRULE = "cleanup now"
+_IN_DOUBT = "it is in doubt, because a restore may have lost its keep"
 _RETIMING = "the namespace's new minimum grace is still being applied"
 _UNSWEPT = "expiries are still being swept, and may engage a brake that holds it"
 
@@ -49,7 +50,7 @@ def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True, w
     stops = []
     if state.cleanups_paused or namespace.paused:
         stops.append(Wait.PAUSED)
-    if with_wait and quarantine.left_ms(state, namespace.name) is not None:
+    if with_wait and state.quarantine and _waits_after_restore(state, namespace.name):
         stops.append(Wait.RESTORED)
     if with_brakes and (namespace.brake_engaged or namespace.cleanups_not_before_ms > state.clock_ms):
         stops.append(Wait.BRAKE)
@@ -61,12 +62,16 @@ def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True, w
     return stops
 
 
+def _waits_after_restore(state: State, name: str) -> bool:
+    return bool(state.in_doubt.get(name)) or quarantine.left_ms(state, name) is not None
+
+
 def stops_of(state: State, resource: Resource) -> list[Wait]:
     """The stops of its namespace that hold this resource."""
     if not _stops_in(state, namespace := state.namespaces.rows[resource.namespace]):
         return []
-    with_brakes, with_wait = brakes.concerns(state, resource), quarantine.holds(state, resource)
-    return _stops_in(state, namespace, with_brakes=with_brakes, with_wait=with_wait)
+    with_wait = quarantine.holds(state, resource) or doubts.covers(state, resource)
+    return _stops_in(state, namespace, with_brakes=brakes.concerns(state, resource), with_wait=with_wait)
 
 
 # -- Claims ------------------------------------------------------------------------------------------------------------
@@ -84,7 +89,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := stops_of(state, resource):
-        return _refusal(state, state.namespaces[resource.namespace], stops)
+        return _refusal(state, resource, stops)
     if sweep_behind:
         # The brake has not seen all expiries yet, so nobody knows whether this orphan is one of very many.
         return Refused(Reason.SWEEP_BEHIND, "expiries are still being swept", retry_after_ms=0)
@@ -96,10 +101,13 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     return brakes.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
-def _refusal(state: State, namespace: Namespace, stops: list[Wait]) -> Refused:
+def _refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
     """It has a retry delay only if no stop waits for a person."""
+    namespace = state.namespaces[resource.namespace]
     if Wait.PAUSED in stops or Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged):
         return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
+    if doubts.covers(state, resource):
+        return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT)
     if Wait.RESTORED in stops and (left_ms := quarantine.left_ms(state, namespace.name)) is not None:
         why = (
             f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
@@ -227,7 +235,9 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
         yield Obstacle(Wait.PAUSED, f"cleanups of the whole cluster are paused: {reason}")
     if namespace.paused:
         yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
-    if Wait.RESTORED in stops:
+    if doubts.covers(state, resource):
+        yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT}; `status` shows the choices", advice=("status",))
+    elif Wait.RESTORED in stops:
         ends_ms = 0 if state.cleanups_paused else quarantine.until_ms(state, namespace.name)
         why = "the cluster was restored, and waits for holders it may not know of any more"
         yield Obstacle(Wait.RESTORED, why, ends_ms)

@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine.model import (
     NamespaceLimits,
     Record,
     ReportResult,
+    RootConflict,
 )
 
 Settled = Literal["voter", "gone"]
@@ -497,6 +498,13 @@ class RecordStores(OnCluster, frozen=True):
     rows: tuple[HandlerStores, ...]
 
 
+class NoteRootConflict(Entry, frozen=True):
+    """Record what the leader has found in a root. None: its conflict is over."""
+
+    root_id: str
+    conflict: RootConflict | None
+
+
 class SetFleetBrake(OnCluster, frozen=True):
     """Make the fleet's brake, or change its settings."""
 
@@ -615,6 +623,7 @@ LeadersOperation = (
     | PostponeCleanup
     | KeepCleanup
     | OpenBreaker
+    | NoteRootConflict
 )
 """What a leader's node proposes by itself."""
 

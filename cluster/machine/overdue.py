@@ -88,6 +88,8 @@ def _waited_until_ms(state: State, session: Session) -> int:
         return 0
     if departures.is_closed(state, session) or lockouts.is_refused(state, session):
         return 0
+    if (restore := state.restores.get(state.incarnation)) and state.heard_ms(session) <= restore.clock_ms:
+        return 0  # the restore may have lost its exit, and has put its things in doubt
     return state.heard_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
 
 

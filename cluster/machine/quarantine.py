@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, LeaseKind
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine import kinds
+from garbagetruck.cluster.machine import doubts, kinds
 from garbagetruck.cluster.machine.model import Claim, EndedLease, Lease, NamespaceWait, Quarantine, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession, Operation, RenewLeases
 from garbagetruck.cluster.machine.state import State
@@ -53,7 +53,8 @@ def note_resume(state: State) -> None:
 
 
 def end_early(state: State, namespace: str) -> None:
-    """Cut a namespace's wait down to that of the cluster, and to `RETURN_MS` after the resume."""
+    """Cut a namespace's wait down to that of the cluster, and to `RETURN_MS` after the resume. End its doubt."""
+    doubts.end(state, namespace)
     cluster = state.quarantine
     assert cluster is not None, "a namespace waits only after a restore"
     wait_ms = min(cluster.wait_ms, RETURN_MS)
@@ -74,7 +75,9 @@ def holds(state: State, resource: Resource) -> bool:
 
 
 def may_end_early(state: State, namespace: str) -> bool:
-    """Whether `end_early` would shorten the wait."""
+    """Whether `end_early` would change anything."""
+    if namespace in state.doubts:
+        return True
     wait, cluster = _wait(state, namespace), state.quarantine
     if wait is None or cluster is None or _left_ms(state, wait) is None:
         return False

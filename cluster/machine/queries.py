@@ -19,6 +19,7 @@ from garbagetruck.cluster.machine import (
     brakes,
     cuts,
     departures,
+    doubts,
     expectations,
     features,
     keeps,
@@ -60,6 +61,7 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceKey,
     ResourceState,
+    RootConflict,
     Session,
     Tombstone,
 )
@@ -356,7 +358,10 @@ class Queries:
         return self._state.level_used
 
     def time_of_day(self, at_ms: int) -> int:
-        """A moment of cluster time in milliseconds since 1970; 0: not known. For people only."""
+        """A moment of cluster time in milliseconds since 1970; 0: not known. No lease depends on it.
+
+        For a past moment every later state gives the same answer, or 0. `cleanup/root_watch.py` relies on that.
+        """
         return time_of_moment(self._state, at_ms)
 
     def time_of_event(self, event: Event) -> int:
@@ -659,6 +664,22 @@ class Queries:
     def backup_lacked(self, token: int, lease_id: str, key: ResourceKey) -> bool:
         """See `target_keeps.backup_lacked`."""
         return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms), key)
+
+    def is_in_doubt(self, resource: Resource) -> bool:
+        return doubts.covers(self._state, resource)
+
+    def in_doubt(self) -> dict[str, int]:
+        """How many things are in doubt, for each namespace whose doubt no operator has ended."""
+        return {name: len(self._state.in_doubt.get(name, ())) for name in self._state.doubts}
+
+    @property
+    def doubts_everything(self) -> bool:
+        """Whether each namespace still has the doubt with which the restore began."""
+        state = self._state
+        return sum(each.before_incarnation > 0 for each in state.doubts.values()) == len(state.namespaces)
+
+    def root_conflict(self, root_id: str) -> RootConflict | None:
+        return self._state.root_conflicts.get(root_id)
 
     def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
         """Whether the resource has no other lease, no hold, no keep, and no holder that may still take it back."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import endings, keeps, lockouts, overdue, sentences, transitions
+from garbagetruck.cluster.machine import doubts, endings, keeps, lockouts, overdue, sentences, transitions
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
@@ -220,7 +220,12 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
         attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms, drawn_in)
     else:
         attached = _join(state, operation, resource, lease)
+    if operation.lost_generation:
+        attached = doubts.note_registered(state, attached, operation.lost_generation)
+    if state.doubts.rows:
+        doubts.update_index(state, attached)
     if operation.unkeep:
+        attached = doubts.note_erasure(state, attached)
         keeps.unkeep(state, attached)
     elif operation.cleanup is None:
         keeps.note_reader(state, attached.key)
@@ -286,6 +291,7 @@ def _keep(state: State, resource: Resource, lease: Lease) -> None:
     if key in state.kept.rows:
         return
     state.kept.put(key, Kept(*key, lease.holder, state.clock_ms))
+    doubts.update_index(state, resource)
     state.chronicle(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
 
 
@@ -504,6 +510,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     due_ms = _grace_ends_ms(state.clock_ms, 0, resource.ends)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
+    resource = doubts.note_erasure(state, resource)
     changed = transitions.end_grace(
         state, resource, due_ms if resource.state is ORPHANED else min(due_ms, resource.due_ms), erased
     )

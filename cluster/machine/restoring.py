@@ -4,6 +4,7 @@ The recovered state may lack the latest entries. Therefore:
 - Tokens begin at `incarnation * 2^40`, above every token of an earlier incarnation.
 - Every lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
 - All cleanups are paused until an operator resumes, and then wait out a quarantine (see `quarantine`).
+- Whatever the state knows is in doubt, because its keep may be lost (see `doubts`).
 - An open claim is void, and counts as an attempt. Its resource is not claimed again before its deadline.
 - A cleanup that had begun does not take a later thing of its name for its own: see `cleanups.mark_restored`.
 - Only the founding members are members, whatever other nodes have on their disks. Noted digests are dropped.
@@ -22,7 +23,7 @@ from isal import isal_zlib
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cluster.machine import cleanups, kinds, migrations, overdue, quarantine, sentences, snapshot
+from garbagetruck.cluster.machine import cleanups, doubts, kinds, migrations, overdue, quarantine, sentences, snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Machine
@@ -53,8 +54,9 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
     assert succession.members, "somebody begins it"
     state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
-    if min(each.feature_level for each in succession.members) >= Features.namespace_waits.level:
-        migrations.migrate(state, Features.namespace_waits.level)  # the founder would adopt it at once anyway
+    for feature in Features.namespace_waits, Features.doubts:
+        if min(each.feature_level for each in succession.members) >= feature.level:
+            migrations.migrate(state, feature.level)  # the founder would adopt it at once anyway
     if state.features.target_keeps:
         last_token = (state.incarnation << TOKEN_COUNTER_BITS) + state.token_counter
         state.restores.put(incarnation, Restore(incarnation, state.clock_ms, last_token))
@@ -66,6 +68,8 @@ def begin_incarnation(state: State, succession: Succession) -> None:
         state.members.pop(member_id)
     for index in list(state.digest_notes):
         state.digest_notes.pop(index)
+    for root_id in list(state.root_conflicts):
+        state.root_conflicts.pop(root_id)
     for member in succession.members:
         state.members.put(member.id, member)
     lose_time_of_day(state)
@@ -79,6 +83,8 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     for resource in claimed:
         cleanups.void(state, resource)
     cleanups.mark_restored(state)
+    if state.features.doubts:
+        doubts.begin(state)
     _pause(state, succession.source)
 
 

@@ -21,7 +21,7 @@ import msgspec
 from isal import isal_zlib
 from msgspec.structs import force_setattr
 
-from garbagetruck.cluster.machine import quarantine
+from garbagetruck.cluster.machine import doubts, quarantine
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
@@ -164,6 +164,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
     tables.finish()
     require_digest(state, header)
     state.index_delays()
+    doubts.index(state)
     return header, state
 
 

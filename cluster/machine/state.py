@@ -57,6 +57,7 @@ from garbagetruck.cluster.machine.model import (
     Cleaned,
     CleanupOutcome,
     DigestNote,
+    Doubt,
     Embargo,
     EndedLease,
     EndedSession,
@@ -86,6 +87,7 @@ from garbagetruck.cluster.machine.model import (
     Restore,
     Retiming,
     Revival,
+    RootConflict,
     Session,
     SessionStream,
     TimeNote,
@@ -372,6 +374,8 @@ class State:
         self.losses = Table(digest, 107, Losses, lambda each: each.scope)
         self.arrivals = Table(digest, 112, Arrival, lambda each: (each.namespace, each.holder))
         """The latest of `renewers`, in order of time."""
+        self.doubts = Table(digest, 113, Doubt, lambda each: each.namespace)
+        self.root_conflicts = Table(digest, 114, RootConflict, _id)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -415,6 +419,8 @@ class State:
         self.ready = ReadyIndex()
         """Cleanups that are due, unheld and not waiting for a retry: what may be claimed."""
         self.delays = DelayIndex()
+        self.in_doubt: dict[str, set[int]] = {}
+        """Namespace -> the generations that `doubts.covers`."""
         self.awaiting_revival: dict[str, list[int]] = {}
         """Handler -> rising generations of the dead letters that are tried again once it works."""
 
@@ -623,6 +629,7 @@ class State:
             or resource.holds != old.holds
             or resource.revival is not old.revival
             or resource.steps is not old.steps
+            or resource.erased_in != old.erased_in
         ):
             if not old.leases:
                 self._unready(old)
@@ -646,6 +653,8 @@ class State:
                 beside.pop(key)
         if self.absences.rows:
             self.absences.drop_all_of(key)
+        if self.in_doubt and resource.namespace in self.in_doubt:
+            self.in_doubt[resource.namespace].discard(resource.generation)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
         self._unready(resource)

@@ -5,7 +5,7 @@ changes one that is recorded. The nodes compare, and decide what to record: see 
 """
 
 from garbagetruck.cluster.machine.model import ANY_HANDLER, CleanupSpec, HandlerStores
-from garbagetruck.cluster.machine.operations import RecordStores
+from garbagetruck.cluster.machine.operations import NoteRootConflict, RecordStores
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
@@ -33,4 +33,11 @@ def record(state: State, operation: RecordStores) -> Acknowledged | Refused:
         state.stores.pop(ANY_HANDLER)
     for row in operation.rows:
         state.stores.put(row.handler, row)
+    return Acknowledged()
+
+
+def note_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
+    state.root_conflicts.discard(operation.root_id)
+    if operation.conflict is not None:
+        state.root_conflicts.put(operation.conflict.id, operation.conflict)
     return Acknowledged()

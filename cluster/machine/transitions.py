@@ -64,6 +64,8 @@ Cause = Literal[
     "retry_now",
     "retarget",
     "mark_restored",
+    "mark_doubted",
+    "end_doubt",
     "ask_again",
     "next_step",
     "cleaned",
@@ -82,6 +84,8 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_renewed": LIVE,
         "mark_moved": LIVE,
         "mark_quiet": LIVE,
+        "mark_doubted": LIVE,
+        "end_doubt": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
     },
@@ -89,6 +93,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "acquire": LIVE,
         "change_holds": ORPHANED,
         "end_grace": ORPHANED,
+        "end_doubt": ORPHANED,
         "retime": ORPHANED,
         "fall_due": DUE,
         "forget": GONE,
@@ -97,6 +102,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "acquire": LIVE,  # only while it is intact
         "change_holds": DUE,
         "end_grace": DUE,
+        "end_doubt": DUE,
         "retime": ORPHANED,  # only before its first claim
         "postpone": DUE,
         "claim": CLAIMED,
@@ -125,6 +131,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "acquire": LIVE,  # only while it is intact
         "change_holds": DEAD_LETTER,
         "end_grace": DEAD_LETTER,
+        "end_doubt": DEAD_LETTER,
         "await_revival": DEAD_LETTER,
         "revive": DUE,
         "retry_now": DUE,
@@ -208,6 +215,8 @@ def acquire(
         grace_ended=resource.grace_ended and reads,
         why=resource.why if resource.grace_ended and reads else None,
     )
+    if resource.grace_ended and not reads:
+        changed = replace(changed, erased_in=0)
     if resource.claims:
         changed = replace(_without_attempts(changed), claims=0, untouched_claims=0, restored=False)
     return _move(state, "acquire", resource, changed)
@@ -406,6 +415,16 @@ def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes
 def mark_restored(state: State, resource: Resource, *, restored: bool) -> Resource:
     """The revision stays."""
     return _move(state, "mark_restored", resource, replace(resource, restored=restored), revisions=0)
+
+
+def mark_doubted(state: State, resource: Resource, doubt_token: int) -> Resource:
+    """The revision stays."""
+    return _move(state, "mark_doubted", resource, replace(resource, doubt_token=doubt_token, erased_in=0), revisions=0)
+
+
+def end_doubt(state: State, resource: Resource) -> Resource:
+    """The revision stays."""
+    return _move(state, "end_doubt", resource, replace(resource, erased_in=state.incarnation), revisions=0)
 
 
 def ask_again(state: State, resource: Resource) -> Resource:

@@ -29,6 +29,7 @@ from garbagetruck.cluster.backup.storage_setup import described
 from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, registry_of, spaces_of
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
+from garbagetruck.cluster.cleanup.root_watch import RootWatch
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
 from garbagetruck.cluster.cleanup.workers.calls import RELAYED_MAX, NodeWorkerCalls
 from garbagetruck.cluster.config.checks import api_tls, raft_settings, retention
@@ -311,6 +312,17 @@ class NodeParts:
             random=world.random,
             on_fatal=world.on_fatal,
             meter=core.metrics.cleanups,
+        )
+        self.root_watch = RootWatch(
+            cluster_id=identity.cluster_id,
+            registry=world.handlers,
+            machine=core.machine,
+            leadership=core.leadership,
+            queue=core.queue,
+            applied_index=lambda: core.applier.applied_index,
+            run_blocking=world.threads.run_blocking,
+            boottime_ns=world.clocks.boottime_ns,
+            wall_ms=world.clocks.wall_ms,
         )
 
     def _build_peers(self, settings: NodeSettings, identity: NodeIdentity, core: Core, world: World) -> None:

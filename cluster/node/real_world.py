@@ -42,4 +42,5 @@ def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threa
         ),
         memory=ProcessMemory(settings.memory.limit),
         on_fatal=on_fatal,
+        has_lasting_roots=True,
     )

@@ -85,6 +85,10 @@ class Node(NodeParts):
         self.world.handlers.on_seen = self.store_watch.compare
         self.core.applier.listen(self.store_watch)
         self.tasks.start(self.store_watch.run(), "store-watch")
+        if self.world.has_lasting_roots:
+            self.world.handlers.are_roots_clear = self.root_watch.is_clear
+            self.core.leadership.observe(self.root_watch)
+            self.tasks.start(self.root_watch.run(), "root-watch")
 
     async def serve(
         self,

@@ -111,6 +111,8 @@ class World:
     """None for a node that shares its process, and so has no memory alarm."""
     on_fatal: Callable[[BaseException], None]
     """Ends the node, promptly and with a failure."""
+    has_lasting_roots: bool
+    """Whether the roots of its `file` handlers outlive its state, and so have to remember how far that had come."""
 
 
 # -- Ids of leases, sessions and holds ---------------------------------------------------------------------------------

@@ -298,11 +298,16 @@ def _of_keeps(machine: Machine) -> Iterable[Metric]:
     yield _counter("keeps_forgotten", "Keeps that were forgotten because their memory was full.", keeps.forgotten)
     yield _gauge(
         "keeps_reach_seconds",
-        "Every keep of this much cluster time is remembered.",
+        "Every keep of this much cluster time is remembered, unless a restore has lost it.",
         (machine.clock_ms - keeps.since_ms) / MS_PER_S if keeps.remembered else 0,
     )
     yield _counter(
         "cleanups_kept", "Cleanups that deleted nothing because of a keep. They do not count as done.", summary.kept
+    )
+    yield _gauge(
+        "resources_in_doubt",
+        "Things that wait for an operator, because a restore may have lost their keeps.",
+        sum(machine.in_doubt().values()),
     )
     yield _gauge("cleanups_containing_keeps", "Orphans whose target contains something kept.", summary.contains_kept)
 

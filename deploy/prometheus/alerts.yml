@@ -144,6 +144,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has {{ $value }} dead letters: they wait for an operator"
           description: docs/operations/stuck-cleanups.md says how to retry or settle them.
+      - alert: GarbageTruckThingsInDoubt
+        expr: max by (job) (garbagetruck_resources_in_doubt) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has {{ $value }} things in doubt after a restore: they wait for an operator"
+          description: docs/operations/disaster-recovery.md says how to keep them, or let them go.
       - alert: GarbageTruckFleetNotHeard
         expr: max by (job) (garbagetruck_holders_cut_off) > 0
         for: 5m

@@ -45,3 +45,5 @@ class TemporaryRoot:
     cleaner_uid: int | None = None
     """The user that deletes there, if that matters."""
     cleaner_gids: Sequence[int] = ()
+    rival: str = ""
+    """Why a keep protects nothing there, if another cluster cleans it now."""

@@ -59,3 +59,5 @@ PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
 """Nothing is meant to be deleted."""
 ROUTINE, REPEATED = ended_by(EndedBy.ROUTINE), ended_by(EndedBy.RETRY, EndedBy.BACKEND)
 """Nobody has to hear of the first. With the second, the handler is called again."""
+LEASE_TO_KEEP, KEEP_LEASES = "lease acquire --existing --ttl 10m -o name", "lease release --own --keep-resource"
+"""In a pipe, these two commands keep things in doubt by their names."""

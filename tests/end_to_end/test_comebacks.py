@@ -5,6 +5,7 @@ The API, the commit queue and the machine are real. A test moves cluster time, s
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -150,7 +151,7 @@ def rate_used_up(cluster):
 
 
 def handler_missing(cluster):
-    cluster.api.backend.cleanups = None
+    cluster.api.backend.cleanups = SimpleNamespace(built_in_roots=tuple)
 
 
 def endings_forgotten(cluster):
@@ -391,6 +392,7 @@ async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     await begin(holder, cluster)
     cluster.restore(backup)
     log.one(log.resuming())
+    log.one(log.resuming("default", end_wait=True))
     log.outlast(cluster.machine.wait_left_ms("default"))
     cluster.api.gateway.clock_ms = log.at_ms
     log.one(log.reporting(log.claim("a").token, name="a"))

@@ -14,15 +14,21 @@ import pytest
 
 from tests.end_to_end.drill.alerts import no_critical_alert
 from tests.end_to_end.drill.checker import Checker
-from tests.end_to_end.drill.production import GRACE_S, printed_command, production
+from tests.end_to_end.drill.production import (
+    GRACE_S,
+    LOST_S,
+    RECOVERY,
+    printed_command,
+    production,
+    restore,
+    until_gone,
+)
 from tests.end_to_end.drill.services import Service, repeating, traffic
 from tests.hosts.relay import Relay
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
-RECOVERY = "docs/operations/disaster-recovery.md"
-LOST_S = 5
 PODS = ("python", "node", "python", "node", "python")
 """Enough for the fleet's brake, too."""
 
@@ -57,11 +63,6 @@ def _judged(checker, pairs):
         yield
     checker.check()
     assert checker.faults == set()
-
-
-def until_gone(paths, since_s, within_s, what):
-    until(lambda: not any(each.exists() for each in paths), since_s + within_s - time.monotonic(), period_s=0.5)
-    print(f"MEASURED: {what}: gone in {time.monotonic() - since_s:.0f} s")
 
 
 def finished_uploads(pairs):
@@ -114,21 +115,6 @@ class Writes:
         assert self.receiver.take_over(self.known["queue"], "keep").outcome() is None
 
 
-def restore(site, lost_from):
-    """Follow the page up to its `resume`, and return when that was typed."""
-    site.wipe(*site.founders)
-    print(report := site.follow("Every disk is gone", page=RECOVERY))
-    assert int(re.search(r"(?m)^from last index +(\d+)", report)[1]) <= lost_from, "the cut lost no write"
-    site.follow("After the restore", page=RECOVERY, part=slice(1))
-    incarnation, config = re.search(r"(?m)^incarnation +(\d+)", report)[1], site.operator / "cluster.toml"
-    config.write_text(config.read_text().replace("incarnation = 1", f"incarnation = {incarnation}"))
-    for node in site.founders[1:]:
-        site.follow("After the restore", page=RECOVERY, part=slice(1, 2), n2=node)
-    resumed_s = time.monotonic()
-    print(site.follow("After the restore", page=RECOVERY, part=slice(2, 3)))
-    return resumed_s
-
-
 def end_tickets(site, uploads):
     names = {each.path.name for each in uploads}
     for lease in site.ask("lease list --holder garbagetruck/ticket")["leases"]:
@@ -163,7 +149,7 @@ def test_every_disk_is_lost(site, checker, pairs, subtests):
         assert re.search(r"(?m)^(?=.*restore)(?=.*namespace default).* in 6d23h", site.status())
     with subtests.test("the operator ends the wait, and the tickets of what was kept or is in use"):
         end_tickets(site, [each.known[job] for each in writes for job in ("keep", "keep_as", "run")])
-        print(site.follow("After the restore", page=RECOVERY, part=slice(3, 4)))
+        print(site.follow("Let them go", page=RECOVERY))
         unneeded = [block.path for each in writes for block in (each.dropped, each.known["keep_as"])]
         until_gone(unneeded, time.monotonic(), 120, "what had waited")
         until_gone(finished_uploads(pairs), time.monotonic(), 120, "later uploads")  # a whole grace has passed now

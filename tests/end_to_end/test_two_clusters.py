@@ -1,5 +1,6 @@
 """The section "Beyond one cluster": a namespace changes its cluster while blocks run and tickets wait."""
 
+import signal
 from contextlib import ExitStack
 
 import pytest
@@ -150,3 +151,22 @@ def test_next_cluster_of_up_has_the_root_at_once(tmp_path):
         with ExitStack() as stack:
             Side(stack, tmp_path / name, root := tmp_path / "root")
             assert (root / ".garbagetruck-fence-cluster").read_text() == f"{name}\n"
+
+
+def test_i14_cluster_that_has_lost_its_root_acknowledges_no_keep(tmp_path):
+    with ExitStack() as stack:
+        old = Side(stack, tmp_path / "old", root := tmp_path / "root")
+        old.line("namespace set billing")
+        truck = stack.enter_context(old.connect())
+        leased, _ = upload(truck, root, "temporary")
+        (permanent := root / "permanent").touch()
+        old.cluster.signal("n1", signal.SIGSTOP)
+        new = Side(stack, tmp_path / "new", root)
+        until(lambda: new.warnings() == "")
+        old.cluster.signal("n1", signal.SIGCONT)
+        until(lambda: "another cluster" in old.warnings())
+
+        for path in (leased, permanent):
+            with pytest.raises(garbagetruck.InvalidArgument, match="another cluster"), truck.use(path) as file:
+                file.keep()
+        assert old.usage()["keeps"] == 2, "the root may come back"

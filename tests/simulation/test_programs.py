@@ -18,7 +18,7 @@ def violations():
 
 @pytest.fixture
 def oracle(violations):
-    return ApplicationOracle({PHOTO}, violations.append, written={PHOTO: 7})
+    return ApplicationOracle({PHOTO}, violations.append, ends_waits=True, written={PHOTO: 7})
 
 
 @pytest.mark.parametrize("is_excused", [False, True])

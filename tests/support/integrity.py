@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import brakes, indexes, keep_table, snapshot, sweep
+from garbagetruck.cluster.machine import brakes, doubts, indexes, keep_table, snapshot, sweep
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
@@ -29,6 +29,7 @@ def check(machine: Machine) -> None:
     state = state_of(machine)
     check_digest(state)
     check_delays(state)
+    check_doubts(state)
     check_records(state)
     check_lease_indexes(state)
     check_resource_indexes(state)
@@ -111,6 +112,13 @@ def check_keeps(state: State) -> None:
     assert state.readings.readers == Counter(one for each in state.readings.values() for one in each.fingerprints)
     for table in state.blocked, state.unkeepings:
         assert _counted(table.counts) == Counter(namespace for namespace, _ in table)
+
+
+def check_doubts(state: State) -> None:
+    covered = [each for each in state.resources.values() if doubts.covers(state, each)] if state.doubts.rows else []
+    listed = {(name, each) for name, some in state.in_doubt.items() for each in some}
+    assert listed == {(each.namespace, each.generation) for each in covered}
+    assert all(not each.claim and each.generation <= state.doubts[each.namespace].generation_max for each in covered)
 
 
 def check_delays(state: State) -> None:

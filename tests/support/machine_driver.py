@@ -385,8 +385,10 @@ class MachineDriver:
     def pausing(self, namespace: str = "", request_id: str = "") -> PauseCleanups:
         return PauseCleanups(self.at_ms, namespace, request_id, "operator", "look first")
 
-    def resuming(self, namespace: str = "", request_id: str = "", *, release_brake: bool = False) -> ResumeCleanups:
-        return ResumeCleanups(self.at_ms, namespace, request_id, "operator", "looked", release_brake)
+    def resuming(
+        self, namespace: str = "", request_id: str = "", *, release_brake: bool = False, end_wait: bool = False
+    ) -> ResumeCleanups:
+        return ResumeCleanups(self.at_ms, namespace, request_id, "operator", "looked", release_brake, end_wait)
 
     # -- members ----------------------------------------------------------------------------------------------
 

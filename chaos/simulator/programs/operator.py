@@ -160,15 +160,16 @@ class Operator:
             with suppress(Gone, *(PreconditionFailed,) if self._application.oracle.lost_tokens else ()):
                 async with truck.take_over(ticket.text, ttl=TTL_S):
                     ticket.has_ended = lambda: True
-        for notice in (await truck.status()).cleanup.held_back if self._application.oracle.ends_waits else ():
-            if notice.kind == Wait.RESTORED and notice.namespace:
-                await truck.in_namespace(notice.namespace).cleanups.resume(end_wait=True, reason="the run ends")
+        notices = (await truck.status()).cleanup.held_back if self._application.oracle.ends_waits else ()
+        for name in sorted({each.namespace for each in notices if each.kind == Wait.RESTORED} - {""}):
+            await truck.in_namespace(name).cleanups.resume(end_wait=True, reason="the run ends")
 
     async def _look(self, truck: Truck) -> None:
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
         left = [each async for each in truck.cleanups.preview(within="1h", with_timers=False)]
         named = [each.resource for each in left if each.blocked_by == "contains_kept" and each.blocked_by in kinds]
-        resources = [each async for each in truck.resources.list()]
+        ends_waits = self._application.oracle.ends_waits
+        resources = [each async for each in truck.resources.list() if ends_waits or not each.in_doubt]
         self.named = [thing for each in resources if each.name in named for thing in _things_of(each)]
         handed_over = [each.resource async for each in truck.list_leases(holder=TICKET_HOLDER)]
         self.is_settled = all(each.name in (*named, *handed_over) for each in resources)

@@ -101,7 +101,7 @@ class ApplicationOracle:
         for block in self.blocks:
             if thing in block.things and not block.is_excused():
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
-        if self._must_exist(thing):
+        if self._must_exist(thing) or self._is_saved_by_doubt(thing):
             self.fail(f"I14: {thing} was confirmed, and then deleted")
         if any(_within(thing, [each.thing]) and self._protects(each) for each in self.tickets):
             self.fail(f"I1: {thing} was deleted under a ticket")
@@ -201,7 +201,7 @@ class ApplicationOracle:
             *named,
             *(each.thing for each in self.tickets if each.is_lasting and not (each.text or each.has_ended())),
         ]
-        if self.lost_tokens and not self.ends_waits and any(each.is_lasting for each in self.tickets):
+        if self.lost_tokens and not self.ends_waits:
             tracked = (
                 each for each in there if each.startswith(TEMPORARY) and self.written[each] > self.lost_tokens[-1]
             )
@@ -216,6 +216,11 @@ class ApplicationOracle:
         return thing in self.committed or any(
             _follows(keep, [each for each in erasures if may_end(each, keep)]) for keep in keeps
         )
+
+    def _is_saved_by_doubt(self, thing: str) -> bool:
+        """No later job leases a drawn name, so a restore that loses its keep deletes it only at the operator's word."""
+        is_kept = any(each.answered_ns < self.restored_ns for each in _about(thing, self.confirmations))
+        return is_kept and thing.startswith(TEMPORARY) and not self.ends_waits and not _about(thing, self.erasures)
 
     def _may_stay(self, thing: str) -> bool:
         confirmations = _about(thing, self.confirmations)

@@ -12,6 +12,13 @@ PROTECTION_MISSING = (
     " resume cleanups."
 )
 """The quarantine does not protect these resources, because no holder renews them."""
+IN_DOUBT = (
+    "All that the backup knew is in doubt, and is not cleaned even after you resume. `garbagetruck docs "
+    "disaster-recovery` shows how to keep it, or let it go."
+)
+NO_DOUBT = (
+    "At this node.feature_level nothing is in doubt, so a thing whose keep is missing is deleted after you resume."
+)
 NO_REPEATS = (
     " At node.feature_level {level}, clients cannot repeat their lost keeps, and a lost ticket is called gone. Unless"
     " you must go back to an older version, remove that setting, and restore again into an empty folder."
@@ -36,6 +43,7 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
         "wait_ms": restored.wait_ms,
         "may_be_missing": missing if features.at(level).target_keeps else missing + NO_REPEATS.format(level=level),
+        "doubt": IN_DOUBT if features.at(level).doubts else NO_DOUBT,
     }
 
 

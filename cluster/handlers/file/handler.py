@@ -203,6 +203,7 @@ class FileHandler(BatchHandler):
                 is_default=self._options.default_root and name == self._roots[0].name,
                 cleaner_uid=os.geteuid() if state.owner is None else state.owner,
                 cleaner_gids=(os.getegid(), *os.getgroups()),
+                rival=self._markers.rivals.get(state.root.real) or "",
             )
             for name, state in self._states.items()
         ]

@@ -81,6 +81,8 @@ class Markers:
         """Names the roots' lock. Empty while it is not known."""
         self.owners: tuple[int, ...] = ()
         """The users whose lock is trusted. Empty: any."""
+        self.rivals: dict[str, str | None] = {}
+        """The latest answer of `rival`, by the root's real path."""
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
         self._seen: dict[str, str] = {}
@@ -119,10 +121,11 @@ class Markers:
             return None
         is_newcomer = cluster_at(Path(real)) != (self.cluster_id, True)
         below = (each.parent for each in marks_below(real, mount_points())) if is_newcomer else ()
-        return other_cluster(real, self.cluster_id, chain(upwards(real), below))
+        self.rivals[real] = problem = other_cluster(real, self.cluster_id, chain(upwards(real), below))
+        return problem
 
     def keep(self, real: str, folder: int) -> str:
-        """Give the open `folder` an id and the marker, and record both. Raises as `_read_id` does.
+        """Give the open `folder` an id and the marker, and record both. Raises as `read_id` does.
 
         Returns the id, or "" if there is none yet. If the disk is full, the next call tries again.
         """
@@ -132,10 +135,10 @@ class Markers:
         if is_marked and stored is None:
             self._waits_until_s.setdefault(digest, time.monotonic() + WAIT_FOR_ID_S)
         known = self._seen.get(digest) or stored or ""
-        found = _read_id(real, folder)
+        found = read_id(real, folder)
         if not found and (known or time.monotonic() >= self._waits_until_s.get(digest, 0)):
             _offer_id(folder, known or secrets.token_hex(16))
-            found = _read_id(real, folder)
+            found = read_id(real, folder)
         known = self._seen[digest] = found or known
         with contextlib.suppress(OSError):
             if not is_marked:
@@ -155,7 +158,7 @@ class Markers:
         return found[0] if found else ""
 
 
-def _read_id(real: str, folder: int) -> str:
+def read_id(real: str, folder: int) -> str:
     """The id of an open root; "" if it has none. Raises `OSError`, and `RootChangedError` if it is damaged."""
     try:
         with closing(os.open(ID_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)) as file:
@@ -217,7 +220,7 @@ class RootState:
     def confirm(self, folder: int) -> None:
         """Raise `RootChangedError` unless the open root still has this id, and can be written."""
         with contextlib.suppress(OSError):
-            if _read_id(self.root.real, folder) == self.id and os.access(".", os.W_OK, dir_fd=folder):
+            if read_id(self.root.real, folder) == self.id and os.access(".", os.W_OK, dir_fd=folder):
                 return
         raise RootChangedError(f"the root {self.root.configured} has just changed")
 

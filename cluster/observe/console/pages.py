@@ -185,7 +185,9 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
             way = _waiting(each.namespace, each.kind), "Show the cleanups"
         meaning = meaning if each.go_on or not action else ""
         if each.kind == Wait.RESTORED and each.go_on:
-            meaning = f"Once no program relies on a lost one, `{each.go_on}` ends the wait."
+            meaning = f"Once nobody needs what waits, `{each.go_on}` ends the wait."
+        if each.keep_all:
+            meaning = f"To keep them all, run `{each.keep_all}`. {meaning}"
         found.append(Problem(_level(each), title, each.description, *way, meaning, each.kind))
     return sorted(found, key=_rank)
 

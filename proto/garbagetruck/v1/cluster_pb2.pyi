@@ -430,6 +430,7 @@ class CleanupNotice(_message.Message):
     ENDS_MS_FIELD_NUMBER: _builtins.int
     ENDS_WALL_MS_FIELD_NUMBER: _builtins.int
     SEVERITY_FIELD_NUMBER: _builtins.int
+    KEEP_ALL_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
     "no_worker", "not_yet", "contains_kept", "silent" or "finds_nothing". Later versions may add words.
@@ -452,6 +453,8 @@ class CleanupNotice(_message.Message):
     """"critical": somebody must act tonight. "warning": somebody should look. "info": it is intended, or ends soon. The
     alerts rank alike. Empty before version 0.5.
     """
+    keep_all: _builtins.str
+    """For things in doubt after a restore: a pipe of commands that keeps them all. Else empty."""
     def __init__(
         self,
         *,
@@ -464,10 +467,11 @@ class CleanupNotice(_message.Message):
         ends_ms: _builtins.int = ...,
         ends_wall_ms: _builtins.int = ...,
         severity: _builtins.str = ...,
+        keep_all: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "ends_ms", b"ends_ms", "ends_wall_ms", b"ends_wall_ms", "go_on", b"go_on", "handler", b"handler", "kind", b"kind", "look", b"look", "namespace", b"namespace", "severity", b"severity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "ends_ms", b"ends_ms", "ends_wall_ms", b"ends_wall_ms", "go_on", b"go_on", "handler", b"handler", "keep_all", b"keep_all", "kind", b"kind", "look", b"look", "namespace", b"namespace", "severity", b"severity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -156,6 +156,7 @@ class Resource(_message.Message):
     STEP_OUTCOMES_FIELD_NUMBER: _builtins.int
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     EXPECTED_END_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     name: _builtins.str
@@ -208,6 +209,8 @@ class Resource(_message.Message):
     """Its target is in the handler's trash until then, in milliseconds since 1970, unless somebody has restored or purged
     it. Of several `steps`, the latest. 0: nothing went into a trash.
     """
+    in_doubt: _builtins.bool
+    """A restore may have lost its keep, so it is not cleaned until an operator says so. Since version 0.6."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its cleanup. Absent: it has none, and is forgotten after its last lease."""
@@ -276,10 +279,11 @@ class Resource(_message.Message):
         step_outcomes: _abc.Iterable[_event_pb2.CleanupOutcome.ValueType] | None = ...,
         trash_until_wall_ms: _builtins.int = ...,
         expected_end: Global___ExpectedEnd | None = ...,
+        in_doubt: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup", "expected_end", b"expected_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "in_doubt", b"in_doubt", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,11 @@ class Checker:
             self._read()
             return set(self._tickets)
 
+    def kept(self):
+        with self._lock:
+            self._read()
+            return set(self._kept)
+
     def excuse(self, *, blocks=(), tickets=()):
         """These protect nothing any more: their program is killed, or the ticket is lost or ended."""
         with self._lock:

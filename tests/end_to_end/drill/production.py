@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import ssl
+import time
 from contextlib import ExitStack, closing, contextmanager
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
@@ -21,6 +22,8 @@ from tests.integration.cleanup.mounting import Mounts
 from tests.programs import program
 from tests.support.waiting import until
 
+RECOVERY = "docs/operations/disaster-recovery.md"
+LOST_S = 5
 GRACE_S = 10
 NAMESPACES = {"python": "default", "node": "default", "render": "render"}
 """Of each service. Its grant allows only its own folder, so it needs a ticket for a thing of another."""
@@ -42,6 +45,12 @@ class Production(Systemd):
 
     def launch(self, node, arguments, variables):
         return super().launch(node, arguments, variables | STEADY)
+
+    def type(self, command, node=None):
+        """The machines share the workstation's folder."""
+        if command.startswith("scp "):
+            return ""
+        return super().type(command.replace("-o garbagetruck ~/", ""), node)
 
     def ask(self, command):
         return json.loads(self.type(f"garbagetruck {command} -o json 2> /dev/null"))
@@ -76,8 +85,28 @@ def printed_command(text, word):
     return commands[0]
 
 
+def until_gone(paths, since_s, within_s, what):
+    until(lambda: not any(each.exists() for each in paths), since_s + within_s - time.monotonic(), period_s=0.5)
+    print(f"MEASURED: {what}: gone in {time.monotonic() - since_s:.0f} s")
+
+
+def restore(site, lost_from, source="Every disk is gone"):
+    """Follow the page up to its `resume`, and return when that was typed."""
+    site.wipe(*site.founders)
+    print(report := site.follow(source, page=RECOVERY))
+    assert int(re.search(r"(?m)^from last index +(\d+)", report)[1]) <= lost_from, "the cut lost no write"
+    site.follow("After the restore", page=RECOVERY, part=slice(1))
+    incarnation, config = re.search(r"(?m)^incarnation +(\d+)", report)[1], site.operator / "cluster.toml"
+    config.write_text(config.read_text().replace("incarnation = 1", f"incarnation = {incarnation}"))
+    for node in site.founders[1:]:
+        site.follow("After the restore", page=RECOVERY, part=slice(1, 2), n2=node)
+    resumed_s = time.monotonic()
+    print(site.follow("After the restore", page=RECOVERY, part=slice(2, 3)))
+    return resumed_s
+
+
 @contextmanager
-def production(folder):
+def production(folder, inodes=2_000):
     if os.geteuid() != 0:
         pytest.skip("only root may mount a disk, and name a host")
     with ExitStack() as stack:
@@ -85,7 +114,7 @@ def production(folder):
         mounts = Mounts(folder)
         stack.callback(mounts.take_down)
         site = stack.enter_context(closing(Production(folder, stack.enter_context(Relay(address)))))
-        run(program("mkfs.ext4"), "-b4096", "-N2000", "-m0", folder / "disk", "64M")
+        run(program("mkfs.ext4"), "-b4096", f"-N{inodes}", "-m0", folder / "disk", f"{inodes * 64 // 2_000}M")
         mounts._mount("-o", "loop", str(folder / "disk"), str(site.uploads))
         nodes = " ".join(f"--node {each}.example.com" for each in site.founders)
         site.type(f"garbagetruck init production {nodes} --root /srv/uploads")

@@ -52,6 +52,8 @@ def restore(leader, *results, steps=(ROW, BLOB)):
     log.upgrade()
     integrity.check(integrity.restored(log.machine))
     accepted(log.one(log.resuming()), Acknowledged)
+    if log.machine.in_doubt():
+        accepted(log.one(log.resuming("default", end_wait=True)), Acknowledged)
     leader.ledger.advance(60_000)
 
 

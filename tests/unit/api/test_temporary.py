@@ -433,6 +433,7 @@ async def test_i13_keep_that_comes_after_the_deletion_is_refused(api, caplog):
     late, api.admin.keeps.latest = api.admin.keeps.latest, OrderedDict()
     restore(api, backup)
     await api.admin.cleanups.resume(all_namespaces=True)
+    await api.admin.cleanups.resume(end_wait=True, reason="a test")
     for _ in range(2):
         api.gateway.apply(at_ms=api.gateway.clock_ms + 700_000)
     api.gateway.apply(ReportCleanup("default", "late", claim(api, "late").token, ReportResult.DONE))

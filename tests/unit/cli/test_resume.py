@@ -5,6 +5,8 @@ import re
 
 import pytest
 
+import garbagetruck
+from garbagetruck.client import Verdict
 from garbagetruck.cluster.machine.model import Succession
 from garbagetruck.cluster.machine.operations import NoteRefusal
 from garbagetruck.cluster.machine.restoring import begin_incarnation
@@ -28,9 +30,12 @@ async def restored(api):
 async def test_i9_resume_says_what_waits_and_status_how_to_end_that(restored):
     said = await output_of(restored, "cleanup resume -A --yes")
     assert re.search(r"except:\n- cleanups in namespace default, except those of new .* ends by itself in [67]d", said)
-    (command,) = re.findall(r"go on: (.*--end-wait.*)", await output_of(restored, "status"))
+    said = await output_of(restored, "status")
+    assert ("--end-wait" in said, "since the cluster was founded" in said) == (False, False)
+    restored.gateway.apply(at_ms=restored.gateway.clock_ms + 8 * 86_400_000)
+    (command,) = re.findall(r"keep all: .*\n  go on: (.*--end-wait.*)", await output_of(restored, "status"))
     preview = await as_printed(command.replace(" --yes", ""), exits=2)
-    assert preview.stderr.startswith("old\n1 thing due now")
+    assert re.match(r"Warning: .* 1 thing in doubt.*\nold\n1 thing due now", preview.stderr)
     assert not restored.gateway.machine.ready(1)
     assert "except" not in (await as_printed(f"{command} --yes")).output
     assert [each.name for each in restored.gateway.machine.ready(1)] == ["old"]
@@ -62,3 +67,20 @@ async def test_each_hold_of_a_refusal_has_a_critical_notice(restored, keeps):
     assert told == ["keep-refused" if keep else "holder-refused" for keep in keeps]
     assert restored.gateway.machine.summary().held_refused == 1
     assert "; something is critical\n" in await output_of(restored, "status")
+
+
+async def test_i14_thing_in_doubt_is_erased_only_by_its_name(restored):
+    assert "1 thing in doubt" in await output_of(restored, "cleanup now --all --reason full --yes")
+    async with garbagetruck.connect(f"127.0.0.1:{restored.port}") as truck:
+        (error,) = await truck.cleanups.settle_many(
+            [await truck.cleanups.get("old")], Verdict.NOW, reason="full", actor="op"
+        )
+    assert (error.reason, restored.gateway.machine.in_doubt()) == ("NOT_IN_GRACE", {"default": 1})
+    assert "old is in doubt" in await output_of(restored, "cleanup now old --reason full --yes")
+    assert restored.gateway.machine.in_doubt() == {"default": 0}
+
+
+async def test_several_names_are_leased_or_refused_separately(restored):
+    assert "second resource" in await output_of(restored, "lease acquire my file --ttl 1m", 2)
+    assert "'unknown'" in await output_of(restored, "lease acquire unknown old --existing --ttl 1m", 4)
+    assert restored.gateway.machine.resource("default", "old").leases

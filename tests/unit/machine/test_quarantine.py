@@ -5,16 +5,15 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER, MemberRecord, Succession
+from garbagetruck.cluster.machine import doubts
+from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER
 from garbagetruck.cluster.machine.operations import KeepTarget, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason, TargetKept
 from garbagetruck.cluster.machine.quarantine import RECENT_MS, RETURN_MS
-from garbagetruck.cluster.machine.restoring import begin_incarnation
+from tests.support import restores
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
-FOUNDER = MemberRecord("n9", "127.0.0.1:7109", "127.0.0.1:7209", "127.0.0.1:7309", "", "disk-9", LEVEL_NEWEST)
 WEEK_MS, HEARTBEAT_MS = 7 * DAY_MS, 30_000
 
 
@@ -35,12 +34,11 @@ def orphan(log, name, **fields):
     log.one(replace(log.releasing(granted.lease.id), namespace=granted.lease.namespace))
 
 
-def restore(log, *, resume=True, **fields):
-    begin_incarnation(state_of(log.machine), Succession(log.machine.incarnation + 1, (FOUNDER,), "a test", **fields))
-    log.machine = restored(log.machine)
-    log.enter_epoch("n9")
-    if resume:
-        log.one(log.resuming())
+def restore(log, **fields):
+    """Without the doubt, which would hide the wait."""
+    restores.restore(log, **fields)
+    for name in log.machine.in_doubt():
+        doubts.end(state_of(log.machine), name)
 
 
 def ready(log):

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.cluster.machine import doubts
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     INCARNATION_MAX,
@@ -45,6 +46,8 @@ def restore(log: MachineDriver, incarnation: int = INCARNATION + 1) -> None:
 
 
 def resume(log: MachineDriver) -> None:
+    """It also ends the doubt, which would hide the wait."""
+    doubts.end(state_of(log.machine), "default")
     accepted(log.one(ResumeCleanups(log.at_ms, "", "", "operator", "looked")), Acknowledged)
 
 

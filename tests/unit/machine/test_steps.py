@@ -134,7 +134,7 @@ def test_a_restore_repeats_the_step_that_was_running(log):
     claim = log.claim()
     begin_incarnation(integrity.state_of(log.machine), Succession(2, (MEMBER,), "a test"))
     refused(log.one(log.reporting(claim.token, ReportResult.DONE)), Reason.CLAIM_NOT_CURRENT)
-    log.one(log.resuming())
+    log.many(log.resuming(), replace(log.resuming("default"), end_wait=True))
     log.outlast(10_000)
     assert [each.cleanup for each in log.machine.ready(9)] == [A], "it is asked again"
     assert log.write(log.keeping()).endings == ()

@@ -11,12 +11,14 @@ from garbagetruck.cluster.machine.model import (
     BrakeSettings,
     CleanupSettings,
     CleanupSpec,
+    Conflict,
     FleetSettings,
     HandlerStores,
     NamespaceLimits,
     ReportResult,
     Resource,
     ResourceState,
+    RootConflict,
     StoreRecord,
 )
 from garbagetruck.cluster.machine.operations import (
@@ -38,6 +40,7 @@ from garbagetruck.cluster.machine.operations import (
     NameIncarnation,
     NoteDigest,
     NoteRefusal,
+    NoteRootConflict,
     NoteStreamClosed,
     OpenBreaker,
     OpenSession,
@@ -135,6 +138,7 @@ WEIGHTS = {
     "open_breaker": 1,
     "close_breaker": 1,
     "record_stores": 1,
+    "note_root_conflict": 1,
     "set_fleet_brake": 1,
 }
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
@@ -446,6 +450,9 @@ class Walker:
         store = StoreRecord("", self.rng.choice(("/srv/a", "/srv/b")), "", "")
         row = HandlerStores("file", (store,), self.rng.randint(1, 3))
         return RecordStores(self.at_ms, self.request_id(), "op", (row,))
+
+    def note_root_conflict(self) -> Operation:
+        return NoteRootConflict("a", self.rng.choice((None, *(RootConflict("a", each, 1) for each in Conflict))))
 
     def set_fleet_brake(self) -> Operation:
         settings = FleetSettings(enabled=self.rng.random() < 0.8, holders_min=2, share=0.3)

@@ -1,0 +1,234 @@
+"""Compares the log with what each root remembers of it, and stops the cleanups in a root that knows more (I14, I18).
+
+Invariants:
+
+- A cleanup begins only soon after this leader has read the `Progress` of all its handler's roots.
+- Only a leader judges, once a majority has confirmed it. So neither a lagging nor a deposed node raises an alarm.
+- A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
+  operator removes the file.
+- A root has one writer. Another incarnation takes it over only once that has stopped.
+
+Must not know: how the file is read and written (`handlers/file/progress.py`).
+"""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+
+from garbagetruck.base.units import NS_PER_S
+from garbagetruck.cluster.cleanup.registry import LOOK_S_MAX, HandlerRegistry
+from garbagetruck.cluster.errors import OperatingError
+from garbagetruck.cluster.handlers.blocking import RunBlocking
+from garbagetruck.cluster.handlers.file.paths import SCHEME
+from garbagetruck.cluster.handlers.file.progress import Progress, ProgressFile
+from garbagetruck.cluster.handlers.file.walk import RootChangedError
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import Conflict, RootConflict, StoreRecord
+from garbagetruck.cluster.machine.operations import NoteRootConflict
+from garbagetruck.cluster.replication.commit_queue import CommitQueue
+from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership
+
+LOOK_EVERY_S = 0.5
+STOPPED_AFTER_S = LOOK_S_MAX
+"""A leader relies on a look for so long. So one that has not written for this time begins no cleanup."""
+RIVAL_STOPPED_AFTER_S = 60.0
+"""An incarnation that was seen running may only be restarting."""
+
+PROBLEMS = {
+    Conflict.AHEAD: (
+        "the root {root} is ahead of this cluster, which has lost writes, as after a start from an older disk image; stop "
+        "all nodes and restore it (`garbagetruck docs disaster-recovery`), or, if you founded it anew on purpose, remove "
+        "{file}"
+    ),
+    Conflict.SUPERSEDED: (
+        "the root {root} has passed to incarnation {incarnation} of this cluster, which is a later one; stop this one, or "
+        "restore it with a higher --incarnation; if the other was only a rehearsal, stop that, and remove {file}"
+    ),
+    Conflict.CONTESTED: (
+        "another incarnation of this cluster, {incarnation}, has been running on the root {root} since this one was "
+        "restored; stop this one if it is a rehearsal; otherwise stop the other for good, and then remove {file}"
+    ),
+}
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Root:
+    """What this node knows of one root. Times include suspend."""
+
+    file: ProgressFile
+    look: asyncio.Task[None] | None = None
+    look_began_s: float = 0.0
+    failure: str = ""
+    is_written: bool = True
+    found: Progress | None = None
+    found_since_s: float = 0.0
+    clear_until_s: float = 0.0
+    unlogged: RootConflict | None = None
+    """A conflict that the log lacks, as below feature level 11."""
+
+    @property
+    def key(self) -> str:
+        return self.file.root_id or self.file.root
+
+
+@dataclass(kw_only=True, eq=False)
+class RootWatch:
+    """A `LeadershipObserver`. Runs on the node's main loop."""
+
+    cluster_id: str
+    registry: HandlerRegistry
+    machine: Machine
+    leadership: Leadership
+    queue: CommitQueue
+    applied_index: Callable[[], int]
+    run_blocking: RunBlocking
+    boottime_ns: Callable[[], int]
+    wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self._writer = secrets.token_hex(8)
+        self._roots: dict[tuple[str, str], _Root] = {}
+        self._first_index = 0
+        """Of this node's leadership. No earlier leader of this log has applied that entry."""
+        self._wake = asyncio.Event()
+
+    def started_leading(self, epoch: int) -> None:
+        del epoch
+        self._first_index = self.applied_index()
+        self._wake.set()
+
+    def stopped_leading(self, epoch: int) -> None:
+        del epoch
+        for each in self._roots.values():
+            each.clear_until_s, each.failure = 0, ""
+
+    def is_clear(self, handler: str) -> bool:
+        """Whether a cleanup of this handler may begin."""
+        now_s = self._now_s()
+        return all(each.clear_until_s > now_s for each in self._roots_of(handler))
+
+    async def run(self) -> None:
+        """Until cancelled. Each root has its own task, so one that hangs delays no other."""
+        async with asyncio.TaskGroup() as looks:
+            while True:
+                self._wake.clear()
+                roots = [(name, each) for name in self.registry.names for each in self._roots_of(name)]
+                self.registry.take_root_problems({name: text for name, each in roots if (text := self._problem(each))})
+                for _, root in roots:
+                    if self.leadership.leading and (root.look is None or root.look.done()):
+                        root.look, root.look_began_s = looks.create_task(self._look(root)), self._now_s()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_EVERY_S):
+                        await self._wake.wait()
+
+    def _roots_of(self, handler: str) -> list[_Root]:
+        found = self.registry.find(handler)
+        if found is None or not found.built_in or found.settings.kind != SCHEME:
+            return []
+        return [self._root(each) for each in self.registry.stores_of(found) if each.prefix]
+
+    def _root(self, store: StoreRecord) -> _Root:
+        if (key := (store.prefix, store.id)) not in self._roots:
+            self._roots[key] = _Root(ProgressFile(store.prefix.removeprefix(f"{SCHEME}:"), store.id, self.cluster_id))
+        return self._roots[key]
+
+    def _problem(self, root: _Root) -> str:
+        if known := self._conflict(root):
+            return PROBLEMS[known.kind].format(root=root.file.root, file=root.file.path, incarnation=known.incarnation)
+        if root.look and not root.look.done() and self._now_s() > root.look_began_s + LOOK_S_MAX:
+            return f"{root.file.path} has not answered for {LOOK_S_MAX:.0f} s"
+        return root.failure
+
+    def _conflict(self, root: _Root) -> RootConflict | None:
+        return self.machine.root_conflict(root.key) or (root.unlogged if self.leadership.leading else None)
+
+    async def _look(self, root: _Root) -> None:
+        failure, is_clear = "", False
+        try:
+            is_clear = await self._compare(root)
+        except (OperatingError, RootChangedError, FileNotFoundError):
+            pass  # the next look tries again, and the registry tells of a root that has changed
+        except (OSError, ValueError) as error:
+            why = error.strerror if isinstance(error, OSError) else "it is damaged"
+            failure = f"{root.file.path} cannot be read: {why}; remove it, and the leader writes it again"
+        was_clear = root.clear_until_s > self._now_s()
+        root.clear_until_s = root.look_began_s + STOPPED_AFTER_S if is_clear else 0
+        root.failure = failure if self.leadership.leading else ""
+        if is_clear and not was_clear:
+            self.registry.on_enabled()
+
+    async def _compare(self, root: _Root) -> bool:
+        """Read the file, and write it if the root is this cluster's. Return whether it is."""
+        machine, first_index = self.machine, self._first_index
+        before, found = root.found, await self.run_blocking(root.file.read)
+        if not self._still_leads(first_index):
+            return False
+        if found != before:
+            root.found, root.found_since_s = found, self._now_s()
+        quiet_s = root.look_began_s - root.found_since_s
+        conflict = None if found is None else self._judge(root, found, before, quiet_s)
+        if conflict != self._conflict(root):
+            await self.leadership.confirm()  # a successor may have written the file
+        root.unlogged = conflict
+        if machine.features.root_conflicts:
+            if conflict != machine.root_conflict(root.key):
+                await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
+            root.unlogged = None
+        if conflict or (found and not self._is_own(found) and quiet_s < STOPPED_AFTER_S):
+            return False
+        if self._still_leads(first_index):
+            await self._write(root)
+        return self._still_leads(first_index)
+
+    async def _write(self, root: _Root) -> None:
+        """A failure stops no cleanup, because a full disk has to be cleaned."""
+        machine = self.machine
+        reached = self.applied_index(), machine.clock_ms, machine.time_of_day(machine.clock_ms)
+        own = Progress(machine.incarnation, machine.incarnation_id, *reached, self._writer, self.wall_ms())
+        try:
+            await self.run_blocking(partial(root.file.write, own))
+        except OSError as error:
+            if root.is_written:
+                risk = "a start from an older disk image, or a second incarnation, may go unnoticed"
+                _log.warning("root_progress_not_written", file=str(root.file.path), error=error.strerror, risk=risk)
+            root.is_written = False
+        else:
+            root.is_written = True
+
+    def _judge(self, root: _Root, found: Progress, before: Progress | None, quiet_s: float) -> RootConflict | None:
+        if known := self._conflict(root):
+            # Taking over from a rival is safe only while all that it may have leased or kept is still in doubt.
+            is_harmless = self.machine.doubts_everything and not self.machine.cleanups_paused
+            if not (known.kind is Conflict.CONTESTED and quiet_s >= RIVAL_STOPPED_AFTER_S and is_harmless):
+                return known
+        if found.incarnation > self.machine.incarnation:
+            kind, applies = Conflict.SUPERSEDED, True
+        elif self._is_own(found):
+            kind, applies = Conflict.AHEAD, not self._is_in_log(found)
+        else:
+            kind, applies = Conflict.CONTESTED, before is not None and before != found and not self._is_own(before)
+        return RootConflict(root.key, kind, found.incarnation) if applies else None
+
+    def _is_in_log(self, found: Progress) -> bool:
+        """The index alone would not tell, if the log has grown while the root was not mounted."""
+        index_max = self.applied_index() if found.writer == self._writer else self._first_index - 1
+        times_ms = {found.time_of_day_ms, self.machine.time_of_day(found.clock_ms)} - {0}
+        return found.index <= index_max and len(times_ms) <= 1
+
+    def _is_own(self, found: Progress) -> bool:
+        """Whether it is of this incarnation. The first one gets its id only with a storage."""
+        ids = {found.incarnation_id, self.machine.incarnation_id} - {""}
+        return found.incarnation == self.machine.incarnation and len(ids) <= 1
+
+    def _still_leads(self, first_index: int) -> bool:
+        return self.leadership.leading and first_index == self._first_index
+
+    def _now_s(self) -> float:
+        return self.boottime_ns() / NS_PER_S

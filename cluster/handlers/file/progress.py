@@ -1,0 +1,83 @@
+"""The file in which a root remembers how far its cluster had come. Only a leader writes it. All of this blocks.
+
+It is written in place and at one size, which works on a full disk and disturbs no copy of the root. It is not synced:
+an older content can only miss an alarm.
+
+Must not know: what follows from its content (`cleanup/root_watch.py`).
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from garbagetruck.base.hosts import store_mark
+from garbagetruck.base.privileged import is_root, open_plain
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers.file.roots import read_id
+from garbagetruck.cluster.handlers.file.walk import RootChangedError, closing
+
+FILE_BYTES = 512
+Number = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """FORMAT, as JSON."""
+
+    incarnation: Number
+    incarnation_id: str
+    """Tells apart two restores that chose one number. It may be empty."""
+    index: Number
+    """The writer had applied the log up to here."""
+    clock_ms: Number
+    time_of_day_ms: int
+    """What the state gave as the time of day of that cluster time. A state with another history gives another one."""
+    writer: str
+    """A process."""
+    written_ms: int
+    """It differs with each write. Nobody compares it with a clock."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProgressFile:
+    """Methods raise `RootChangedError` unless the folder at `root` has the id `root_id`."""
+
+    root: str
+    root_id: str
+    cluster_id: str
+
+    @property
+    def path(self) -> Path:
+        return Path(self.root, f"{RESERVED_PREFIX}fence-progress-{self.cluster_id}")
+
+    def read(self) -> Progress | None:
+        """None if there is no such file. Raises `OSError`, and `ValueError` if it is damaged."""
+        with (
+            self._pinned() as path,
+            contextlib.suppress(FileNotFoundError),
+            closing(open_plain(path, os.O_RDONLY)) as file,
+        ):
+            return msgspec.json.decode(os.read(file, FILE_BYTES), type=Progress)
+        return None
+
+    def write(self, progress: Progress) -> None:
+        """Raises `OSError`. A folder without an id may be a bare mount point, and gets nothing."""
+        line = msgspec.json.encode(progress).ljust(FILE_BYTES - 1)
+        with self._pinned() as path:
+            try:
+                with closing(open_plain(path, os.O_WRONLY, (0,) if is_root() else ())) as file:
+                    os.write(file, line)
+            except (FileNotFoundError, PermissionError):
+                if self.root_id:
+                    store_mark(path, line.decode(), replace=True)
+
+    @contextlib.contextmanager
+    def _pinned(self) -> Iterator[Path]:
+        with closing(os.open(self.root, os.O_PATH | os.O_DIRECTORY)) as folder:
+            if read_id(self.root, folder) != self.root_id:
+                raise RootChangedError(f"the root {self.root} has just changed")
+            yield Path(f"/proc/self/fd/{folder}", self.path.name)

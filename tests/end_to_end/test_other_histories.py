@@ -1,0 +1,186 @@
+"""A root remembers how far its cluster had come: older disks, a second incarnation, and what is neither (I14, I18)."""
+
+import asyncio
+import json
+import re
+import shutil
+import signal
+import sys
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from garbagetruck.cluster.handlers.file.progress import ProgressFile
+from tests.cluster_fixtures.command_line import Line
+from tests.cluster_fixtures.local import LocalCluster, lay_out_one_node, ready_node
+from tests.cluster_fixtures.pages import Reader, blocks
+from tests.cluster_fixtures.ports import free_base_port
+from tests.programs import program
+from tests.support.waiting import until
+
+CASES = ("restored", "late_mount", "level_10")
+
+
+class Lone:
+    """A cluster of one node, whose handler `shared` has a root outside its folder."""
+
+    def __init__(self, folder):
+        self.root, handlers = folder.with_name("root"), folder.with_suffix(".toml")
+        self.root.mkdir(exist_ok=True)
+        handlers.write_text(f'[handlers.shared]\nkind = "file"\nroots = ["{self.root}"]\n')
+        self.plan = lay_out_one_node(folder, handlers)
+        self.line = Line(SimpleNamespace(endpoints=str(self.plan.api)))
+        self.file = ProgressFile(str(self.root), "", "tests").path
+
+    @contextmanager
+    def running(self, *flags):
+        command = [sys.executable, "-m", "garbagetruck.cluster.node", "--config", str(self.plan.config), *flags]
+        with ready_node(command, self.plan.log):
+            yield
+
+    def restore(self, source):
+        self.line(f"snapshot restore --config {self.plan.config} --from {source} --yes")
+
+    def let_go(self):
+        self.line("cleanup resume -A --yes")
+        self.line("cleanup resume --end-wait --yes")
+
+    def lease(self, name):
+        (self.root / name).touch()
+        return self.line.name(f"lease acquire {name} --ttl 1h --cleanup shared:path={name}")
+
+    def cleans(self, name):
+        self.line("lease release", self.lease(name))
+        until(lambda: not (self.root / name).exists())
+
+    def holds_back(self, name, words):
+        until(lambda: self.line.json("cleanup get", name)["blocked_by"] == "handler_disabled")
+        status, _ = self.line("status", exits=1)
+        assert (words in status, "handler accept" in status) == (True, False)
+        assert (self.root / name).exists()
+
+    def progress(self):
+        return json.loads(self.file.read_text())
+
+    def applied(self):
+        return self.line.json("status", exits=None)["nodes"][0]["applied_index"]
+
+
+@pytest.mark.parametrize("case", ["plain", *(pytest.param(each, marks=pytest.mark.long) for each in CASES)])
+def test_i14_node_from_an_older_image_deletes_nothing(tmp_path, monkeypatch, case):
+    node, image = Lone(tmp_path / "node"), tmp_path / "image"
+    if case == "level_10":
+        monkeypatch.setenv("GARBAGETRUCK_NODE_FEATURE_LEVEL", "10")
+    with node.running("--bootstrap"):
+        lease = node.lease("kept")
+    shutil.copytree(node.plan.data_dir, image)
+    with node.running():
+        node.line("lease release --keep-resource", lease)
+        index = node.applied()
+        until(lambda: node.file.exists() and node.progress()["index"] >= index)
+    shutil.rmtree(node.plan.data_dir)
+    image.rename(node.plan.data_dir)
+    remembered = node.progress()
+
+    away = node.root.rename(tmp_path / "away") if case == "late_mount" else None
+    with node.running():
+        node.line("lease release", lease)
+        if not away:
+            node.holds_back("kept", "is ahead of this cluster")
+        while node.applied() <= remembered["index"]:
+            node.line("lease acquire filler --ttl 1h")
+    if away:
+        away.rename(node.root)
+    with node.running():  # its log has overtaken the root by now
+        node.holds_back("kept", "is ahead of this cluster")
+    assert node.progress() == remembered
+
+    if case == "restored":
+        node.restore(node.plan.data_dir.rename(image))
+        with node.running():
+            Reader(tmp_path, str(node.plan.api)).run(node.line("status")[0].partition("keep all: ")[2].splitlines()[0])
+            node.let_go()
+            node.cleans("new")
+        assert (node.root / "kept").exists()
+        assert "cleanup_handler_disabled" not in node.plan.log.read_text()
+
+
+@pytest.mark.long
+def test_i1_second_incarnation_leaves_the_root_to_the_first(tmp_path):
+    first, second = Lone(tmp_path / "first"), Lone(tmp_path / "second")
+    with first.running("--bootstrap"):
+        lease = first.lease("used")
+        first.line(f"snapshot save {tmp_path}/backup")
+        second.restore(tmp_path / "backup")
+        with second.running():
+            second.let_go()
+            second.line("lease release", lease)
+            second.holds_back("used", "another incarnation of this cluster, 1,")
+            first.cleans("garbage")
+            assert "held back" not in first.line.healthy()
+    with second.running():
+        second.holds_back("used", f"remove {second.file}")
+        assert second.progress()["incarnation"] == 1
+        second.file.unlink()
+        until(lambda: not (second.root / "used").exists())
+    with first.running():
+        first.line("lease release", first.lease("late"))
+        first.holds_back("late", "has passed to incarnation 2")
+        assert "cannot protect" in first.line("lease release --keep-resource", first.lease("result"), exits=1)[1]
+
+
+@pytest.mark.long
+def test_i14_scan_keeps_all_that_the_references_need(tmp_path):
+    node = Lone(tmp_path / "node")
+    needed = {"-odd 'name'", "empty", "on-the-way", "link"}
+    for name in (needed - {"link"}) | {"garbage"}:
+        (node.root / name).mkdir()
+    for name in ("blob", "-odd 'name'/part", "garbage/part"):
+        (node.root / name).touch()
+    for link, to in {"cover": "on-the-way/link", "on-the-way/link": "../blob", "link": "blob"}.items():
+        (node.root / link).symlink_to(to)
+    (tmp_path / "used").write_text("-odd 'name'/part\nempty\ncover\nlink\n")
+    with node.running("--bootstrap"):
+        for name in (*needed, "garbage"):
+            node.line("lease acquire --ttl 1h --cleanup", f"shared:path={name}", "--", name)
+    node.restore(node.plan.data_dir.rename(tmp_path / "old"))
+    scan = f"scan --folder {node.root} --cleanup shared:path={{path}} --references {tmp_path}/used --format lines"
+    with node.running():
+        commands = {each["resource"]: each["command"] for each in node.line.json(scan)["on_trial"]}
+        assert commands.keys() == needed
+        (reader := Reader(tmp_path, str(node.plan.api))).run(commands["-odd 'name'"], commands["link"])
+        reader.run(*re.findall("run `(.*)`", node.line(scan)[1]))
+        assert node.line.name("resource list --state in_doubt") == "garbage"
+        assert node.line.json("status")["keeps"]["count"] == len(needed)
+
+
+@pytest.mark.long
+def test_elections_and_restarts_raise_no_alarm(tmp_path):
+    with LocalCluster(tmp_path / "cluster") as cluster:
+        line, file = Line(cluster), ProgressFile(str(cluster.files), "", "tests").path
+        until(file.exists)
+        for turn, number in enumerate([signal.SIGSTOP, signal.SIGKILL] * 4):
+            cluster.signal(leader := asyncio.run(cluster.leader()), number)
+            writer = json.loads(file.read_text())["writer"]
+            until(lambda writer=writer: json.loads(file.read_text())["writer"] != writer)
+            cluster.serve(leader) if number is signal.SIGKILL else cluster.signal(leader, signal.SIGCONT)
+            (garbage := cluster.files / f"{turn}").touch()
+            line(f"lease acquire {turn} --ttl 1s --cleanup file:path={turn}")
+            until(lambda garbage=garbage: not garbage.exists())
+            line.healthy()
+        assert all("cleanup_handler_disabled" not in each.log.read_text() for each in cluster.nodes.values())
+
+
+@pytest.mark.long
+def test_rehearsal_of_the_manual_touches_nothing(tmp_path):
+    program("jq")
+    node, port = Lone(tmp_path / "node"), free_base_port(1)
+    ports = {f":9{kind}01": f":{port + 100 * (kind - 1) + 1}" for kind in (1, 2, 3, 5)}
+    steps = [each for each in blocks("docs/operations/disaster-recovery.md") if each.heading == "Rehearse a restore"]
+    with node.running("--bootstrap"):
+        node.lease("used")
+        *_, shown = [Reader(tmp_path, str(node.plan.api), ports).run(*each.commands) for each in steps]
+        assert "1 thing in doubt" in shown
+        node.cleans("garbage")
+        assert "held back" not in node.line.healthy()
