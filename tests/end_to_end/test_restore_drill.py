@@ -1,0 +1,140 @@
+"""The production cluster is restored from a backup that lacks keeps, and half of their programs have ended (I14, I18).
+
+The operator types what the manual or the product prints. The checker judges by the services' journals and the disk.
+"""
+
+import re
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from garbagetruck.base.batching import batched
+from tests.end_to_end.drill.checker import Checker
+from tests.end_to_end.drill.production import LOST_S, RECOVERY, printed_command, production, restore, until_gone
+from tests.end_to_end.drill.services import Service
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.long
+
+
+def finished(blocks):
+    """Run a hundred at a time."""
+    done = []
+    for some in batched(blocks, 100):
+        assert {each.outcome() for each in some} == {None}
+        done += some
+    return done
+
+
+class Work:
+    """The backup has what the constructor does. The first two `services` end with the disaster, and two run on."""
+
+    def __init__(self, services, keeps):
+        self.services, self.ending, self.running = services, services[:2], services[2:]
+        self.uploads = finished(services[at % 4].upload() for at in range(keeps // 2))
+        self.producers = [each.open("temp_file", "write", "wait", "hand_over", "wait") for each in self.running * 2]
+        self.queued = self.running[0].open("temp_file", "write", "wait", "hand_over")
+        self.reports = [each.open("lease", "write", "wait") for each in self.ending]
+        self.garbage = [each.open("temp_file", "write", "wait") for each in services]
+        assert all(each.until("waiting") for each in (*self.producers, self.queued, *self.reports, *self.garbage))
+
+    def lose(self):
+        finished(self.services[at % 4].take_over(each, "keep") for at, each in enumerate(self.uploads))
+        finished(self.services[at % 4].open("temp_file", "write", "keep") for at in range(len(self.uploads)))
+        for each in (*self.producers, self.queued, *self.reports):
+            each.go_on()
+        self.producers += [each.open("temp_file", "write", "hand_over", "wait") for each in self.running * 2]
+        finished([self.queued, *self.reports, *(self.ending[0].take_over(each, "keep") for each in self.producers)])
+
+    def retry(self, site):
+        """The queue delivers its messages again, and the reports' jobs fail this time. Half of the open blocks end."""
+        finished(self.running[at % 2].take_over(each) for at, each in enumerate(self.uploads))
+        for each in self.reports:
+            name = each.path.relative_to(site.uploads)
+            token = f"--token-file {name.parent}.token"
+            site.type(f"garbagetruck lease acquire {name} --ttl 1s --cleanup file:path={each.path} {token}")
+        for each in (*self.producers[2:6], *self.garbage[2:]):
+            each.finish()
+        del self.producers[2:6]
+
+    def replace_lost_ticket(self):
+        sender, receiver = self.running
+        assert receiver.take_over(self.queued).outcome() == "TICKET_LOST"
+        finished([sender.open("use", "hand_over", path=str(self.queued.path))])
+
+    def scratch(self):
+        return [each.path for each in finished(each.open("temp_file", "write") for each in self.running)]
+
+
+def due(site):
+    return {each.rpartition("/")[2] for each in site.type("garbagetruck cleanup list -o name").split()}
+
+
+def lose_every_disk(site, work, source):
+    """Return an index that the backup has not passed."""
+    if source == "From a file":
+        site.follow("Back up", part=slice(1))
+    else:
+        site.until_archived()
+        site.to_database.state = "dropped"
+    cut_s, lost_from = time.monotonic(), site.committed()
+    work.lose()
+    time.sleep(max(0, cut_s + LOST_S - time.monotonic()))
+    for node in site.founders:
+        site.kill(node)
+    print(f"MEASURED: the writes of {time.monotonic() - cut_s:.0f} s are lost")
+    for each in work.ending:
+        each.kill()
+    site.to_database.state = "open"
+    return lost_from
+
+
+@pytest.mark.parametrize(
+    ("source", "keeps", "choice"),
+    [
+        ("Every disk is gone", 80, "Compare them with your references"),
+        ("From a file", 10_000, "Compare them with your references"),
+        ("From a file", 10_000, "Keep them all"),
+    ],
+)
+def test_i14_no_kept_file_is_deleted(tmp_path, node_project, source, keeps, choice):
+    with production(tmp_path, inodes=keeps + 2_000) as site, ExitStack() as stack:
+        checker = Checker()
+        services = [Service(site, checker, node_project, each, each) for each in ("python", "node") * 2]
+        work = Work([stack.enter_context(each) for each in services], keeps)
+        resumed_s = restore(site, lose_every_disk(site, work, source), source)
+
+        until_gone(work.scratch(), resumed_s, 120, "new temporary things, after the resume")
+        work.retry(site)
+        unleased = [each.path for each in (*work.garbage, *work.reports)]
+        until(lambda: due(site) >= {each.name for each in unleased}, 120, period_s=2)
+        while "--release-brake" in (status := site.status()):
+            site.type(printed_command(status, "--release-brake"))
+        until(lambda: "brake" not in site.status(), 120, period_s=5)
+        until_gone(work.scratch(), time.monotonic(), 120, "what fell due after the things in doubt")
+        checker.check()
+        assert (checker.faults, all(each.exists() for each in unleased)) == (set(), True)
+        in_doubt = int(re.search(r"default has ([\d,]+) things in doubt", status := site.status())[1].replace(",", ""))
+        assert in_doubt == site.highest("garbagetruck_resources_in_doubt") > keeps // 4
+        assert (len(site.follow("Things in doubt", page=RECOVERY).splitlines()), "--end-wait" in status) == (
+            in_doubt + 1,
+            False,
+        )
+
+        work.replace_lost_ticket()
+        (site.desk / "used.txt").write_text("".join(f"{each}\n" for each in checker.kept()))
+        began_s = time.monotonic()
+        site.follow(choice, page=RECOVERY)
+        print(f"MEASURED: {choice}, for {in_doubt} things in doubt: {time.monotonic() - began_s:.0f} s")
+        assert ("things in doubt" in site.status()) == (choice != "Keep them all")
+        site.follow("Let them go", page=RECOVERY)
+        for each in work.producers:
+            each.finish()
+        garbage = [each.path for each in work.garbage] * (choice != "Keep them all")
+        until_gone(garbage + work.scratch(), time.monotonic(), 120, "the backup's garbage")
+        until(lambda: not site.ask("cleanup list --state orphaned --state due")["cleanups"], period_s=1)
+        checker.check()
+        assert checker.faults == set()
+        assert "held back" not in site.status()
+        assert all("cleanup_handler_disabled" not in each.read_text() for each in tmp_path.glob("n?.log"))
