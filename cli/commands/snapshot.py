@@ -532,10 +532,9 @@ def _print_restored(invocation: Invocation, fields: Fields) -> None:
     if invocation.output in {"table", "wide"}:
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields)]
         print_rows(invocation.output, rows, REPORT, "what")
-        note(fields["may_be_missing"])
+        note(fields["may_be_missing"], fields["doubt"])
         for step, each in enumerate(fields["next"], start=1):
             note(f"{step}. {each}")
-        note(fields["doubt"])
     else:
         print_done(invocation.output, fields, "data_dir", "")
 

@@ -24,6 +24,7 @@ from garbagetruck.client import Cleanup, ResourceState
 RESOURCE_BYTES_MAX = 1_024
 RENAMED_HOLDS = {"holder-refused": "imported-holder-refused", "keep-refused": "imported-keep-refused"}
 """Only the cluster may place a hold under these ids."""
+DOUBT_HOLD = {"id": "imported-in-doubt", "reason": "a restore may have lost its keep"}
 FIELDS = ("resource", "cleanup", "ttl", "grace", "labels")
 OWN_TERMS = ("cleanup", "ttl", "grace", "holds")
 """A template would override these columns, and the thing could be cleaned earlier than its row says."""
@@ -183,12 +184,11 @@ def _as_listed(line: ImportLine, fields: Fields) -> ImportLine:
             cleanup = [each for each in fields["steps"] if not each["done"]]
         if (grace_ms := index(fields.get("grace_ms", 0))) > DURATION_MS_MAX:
             raise InvalidLine(f"grace_ms is {grace_ms}; write at most {DURATION_MS_MAX}")
+        holds = [*fields.get("holds", ()), *([DOUBT_HOLD] if fields.get("in_doubt") else [])]
         return line._replace(
             cleanups=() if cleanup is None or fields.get("kept_by") else _parse_cleanups(cleanup),
             grace_ms=max(grace_ms, line.grace_ms or 0),
-            holds=tuple(
-                (RENAMED_HOLDS.get(each["id"], each["id"]), each["reason"]) for each in fields.get("holds", ())
-            ),
+            holds=tuple((RENAMED_HOLDS.get(each["id"], each["id"]), each["reason"]) for each in holds),
             namespace=fields.get("namespace", ""),
         )
     except (KeyError, TypeError) as error:

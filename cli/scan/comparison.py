@@ -186,7 +186,7 @@ class Comparison:
         inventory, mentions = self.inventory, Mentions()
         whole = list(filter(is_no_cell, chain(inventory.unmatched.values(), inventory.refused)))
         inventory.unmatched.clear()  # makes room for the search
-        if not (names := [each.name for each in inventory.unused()]):
+        if not (names := [each.name for each in inventory.unused()]) and not self._links:
             return
         mentions.seek(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
         for title, pieces in texts:

@@ -105,5 +105,5 @@ def keep_commands(invocation: Invocation, trials: Sequence[Trial]) -> Iterator[s
     for namespace, of_namespace in names.items():
         there = replace(invocation, namespace=namespace)
         for some in batched(of_namespace, NAMES_PER_COMMAND_MAX):
-            yield f"{command_text(there, LEASE_TO_KEEP, *some)} | xargs {command_text(there, KEEP_LEASES)}"
+            yield f"{command_text(there, LEASE_TO_KEEP, *some)} | xargs -r {command_text(there, KEEP_LEASES)}"
     yield from (each.command for each in trials if each.attempted)

@@ -253,7 +253,7 @@ async def _unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
     for position, lease_id in enumerate(ids):
         lease = machine.lease(lease_id, machine.clock_ms)
         resource = lease and machine.resource(call.namespace, lease.resource)
-        if isinstance(resource, Resource) and (refusal := places.rival_refusal(call, resource.cleanups)):
+        if refusal := places.rival_refusal(call, resource.cleanups if isinstance(resource, Resource) else ()):
             found[position] = refusal
     return found
 

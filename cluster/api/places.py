@@ -138,11 +138,13 @@ def taken_roots(call: Call) -> dict[str, str]:
 
 
 def rival_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refused | None:
-    """The answer to a keep in one of the `taken_roots`. It is recorded anyway, as the root may return (I12)."""
+    """The answer to a keep in one of the `taken_roots`. It is recorded anyway, as the root may return (I12).
+
+    A repeated keep has no cleanups any more, so it may be in any of them.
+    """
     for start, why in taken_roots(call).items():
-        for target in map(call.node.cleanups.own_spelling, cleanups):
-            if target.startswith(start):
-                return Refused(Reason.INVALID_ARGUMENT, f"this cluster cannot protect {target}: {why}")
+        if not cleanups or any(call.node.cleanups.own_spelling(each).startswith(start) for each in cleanups):
+            return Refused(Reason.INVALID_ARGUMENT, f"this cluster cannot protect what is kept in {start}: {why}")
     return None
 
 

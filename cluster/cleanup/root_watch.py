@@ -157,7 +157,7 @@ class RootWatch:
             pass  # the next look tries again, and the registry tells of a root that has changed
         except (OSError, ValueError) as error:
             why = error.strerror if isinstance(error, OSError) else "it is damaged"
-            failure = f"{root.file.path} cannot be read: {why}; remove it, and the leader writes it again"
+            failure = f"{root.file.path} cannot be read: {why}; remove it, unless the nodes started from older disks"
         was_clear = root.clear_until_s > self._now_s()
         root.clear_until_s = root.look_began_s + STOPPED_AFTER_S if is_clear else 0
         root.failure = failure if self.leadership.leading else ""

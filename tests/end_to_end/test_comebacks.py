@@ -392,8 +392,8 @@ async def test_i9_cleanup_after_the_restore_loses_the_lease(cluster, holder):
     await begin(holder, cluster)
     cluster.restore(backup)
     log.one(log.resuming())
-    log.one(log.resuming("default", end_wait=True))
     log.outlast(cluster.machine.wait_left_ms("default"))
+    log.one(log.resuming("default", end_wait=True))
     cluster.api.gateway.clock_ms = log.at_ms
     log.one(log.reporting(log.claim("a").token, name="a"))
     await holder.lost()

@@ -189,6 +189,7 @@ async def nothing_is_deleted_until_resumed(cluster: LocalCluster, truck: Truck, 
     resumed_s = time.monotonic()
     resume = "cleanup resume --all-namespaces --yes"
     await asyncio.to_thread(Line(cluster), resume, "--endpoints", cluster.nodes["n1"].api)
+    await truck.cleanups.resume(end_wait=True)
     while all(path.exists() for path in loaded.files):
         assert time.monotonic() < resumed_s + TIMEOUT_S, "nothing is cleaned"
         await asyncio.sleep(0.05)

@@ -127,20 +127,22 @@ def test_i1_second_incarnation_leaves_the_root_to_the_first(tmp_path):
     with first.running():
         first.line("lease release", first.lease("late"))
         first.holds_back("late", "has passed to incarnation 2")
-        assert "cannot protect" in first.line("lease release --keep-resource", first.lease("result"), exits=1)[1]
+        for lease in [first.lease("result")] * 2:
+            assert "cannot protect" in first.line("lease release --keep-resource", lease, exits=1)[1]
 
 
 @pytest.mark.long
 def test_i14_scan_keeps_all_that_the_references_need(tmp_path):
     node = Lone(tmp_path / "node")
-    needed = {"-odd 'name'", "empty", "on-the-way", "link"}
+    needed = {"-odd 'name'", "empty", "on-the-way", "link", "album"}
     for name in (needed - {"link"}) | {"garbage"}:
         (node.root / name).mkdir()
-    for name in ("blob", "-odd 'name'/part", "garbage/part"):
+    for name in ("blob", "-odd 'name'/part"):
         (node.root / name).touch()
     for link, to in {"cover": "on-the-way/link", "on-the-way/link": "../blob", "link": "blob"}.items():
         (node.root / link).symlink_to(to)
-    (tmp_path / "used").write_text("-odd 'name'/part\nempty\ncover\nlink\n")
+    (node.root / "album/photo.jpg").symlink_to("../blob")
+    (tmp_path / "used").write_text("-odd 'name'/part\nempty\ncover\nlink\nhttps://cdn/album/photo.jpg\n")
     with node.running("--bootstrap"):
         for name in (*needed, "garbage"):
             node.line("lease acquire --ttl 1h --cleanup", f"shared:path={name}", "--", name)

@@ -13,8 +13,8 @@ PROTECTION_MISSING = (
 )
 """The quarantine does not protect these resources, because no holder renews them."""
 IN_DOUBT = (
-    "All that the backup knew is in doubt, and is not cleaned even after you resume. `garbagetruck docs "
-    "disaster-recovery` shows how to keep it, or let it go."
+    "Resuming alone does not clean those resources, though, because all that the backup knew is in doubt. `garbagetruck "
+    "docs disaster-recovery` shows how to keep it, or let it go."
 )
 NO_DOUBT = (
     "At this node.feature_level nothing is in doubt, so a thing whose keep is missing is deleted after you resume."

@@ -84,3 +84,9 @@ async def test_several_names_are_leased_or_refused_separately(restored):
     assert "second resource" in await output_of(restored, "lease acquire my file --ttl 1m", 2)
     assert "'unknown'" in await output_of(restored, "lease acquire unknown old --existing --ttl 1m", 4)
     assert restored.gateway.machine.resource("default", "old").leases
+
+
+async def test_i14_import_holds_what_was_in_doubt(restored, tmp_path):
+    (listed := tmp_path / "listed.json").write_text(await output_of(restored, "resource list --state in_doubt -o json"))
+    await output_of(restored, f"resource import {listed}")
+    assert [each.id for each in restored.gateway.machine.resource("default", "old").holds] == ["imported-in-doubt"]
