@@ -271,6 +271,7 @@ async def test_absent_founder_can_be_replaced(cluster: LocalCluster) -> None:
         cluster.signal(node_id, signal.SIGKILL)
         shutil.rmtree(node.data_dir)
         node.log.unlink()
+    (cluster.files / ".garbagetruck-fence-progress-tests").unlink(missing_ok=True)  # it is founded anew on purpose
     for node_id in ("n1", "n2"):
         cluster.serve(node_id, "--bootstrap")
     await cluster.leader()
