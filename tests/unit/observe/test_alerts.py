@@ -295,3 +295,11 @@ def test_scrape_skew_does_not_show_as_lag(tmp_path):
     }
     expected = [{"labels": f'{{job="prod",instance="{node}"}}', "value": n} for node, n in (("n0", 7), ("n1", 0))]
     evaluates(tmp_path, series, panel("Entries behind"), expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [0, 3])
+def test_things_in_doubt_are_not_forgotten(tmp_path, number):
+    series = {"garbagetruck_resources_in_doubt": f"{number}+0x30"}
+    query = 'count(ALERTS{alertname="GarbageTruckThingsInDoubt",alertstate="firing"})'
+    evaluates(tmp_path, series, query, [{"labels": "{}", "value": 1}] * bool(number), at="20m")
