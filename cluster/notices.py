@@ -252,8 +252,9 @@ def expiry_warnings(heard: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:
 
 
 def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
-    """Warn of full stores and failing purges. A store that its floor keeps from filling up is in its normal state."""
+    """Warn of unsafe or full stores, and of failing purges. It is normal that a floor keeps one from filling up."""
     reports = [(status.node_id, space) for status in heard for space in status.spaces]
+    yield from dict.fromkeys(f"{node_id}: {space.warning}" for node_id, space in reports if space.warning)
     for title, space in merged(reports):
         free, floor, trash = space.free_bytes, space.floor_bytes, space.trash_bytes
         is_purged_in_time = 0 < floor <= 2 * free and not space.purge_problem

@@ -3,6 +3,7 @@
 import datetime as dt
 import os
 import re
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +23,7 @@ ConfigFile = Annotated[
     Path, typer.Option("--config", metavar="FILE", help="TOML file; see `garbagetruck docs configuration`.")
 ]
 
+CHECK_S_MAX = 60.0
 TAKES_SETTINGS = {"allow_extra_args": True, "ignore_unknown_options": True}
 """For commands that take every setting of a node as a flag, too: there are too many to declare."""
 
@@ -72,10 +74,22 @@ def check(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
     from garbagetruck.cluster.node.preflight import check_configuration
 
-    if problems := check_configuration(config, os.environ, _setting_flags(context.args), warn=note):
+    watchdog = threading.Timer(CHECK_S_MAX, _give_up)
+    watchdog.start()
+    try:
+        problems = check_configuration(config, os.environ, _setting_flags(context.args), warn=note)
+    finally:
+        watchdog.cancel()
+    if problems:
         note(*(f"Error: {problem}" for problem in problems))
         raise typer.Exit(Exit.REFUSED)
     note(f"{config}: nothing is wrong")
+
+
+def _give_up() -> None:
+    """A call to a silent NFS server ends only with its process."""
+    note(f"Error: a root or another store has not answered for {CHECK_S_MAX:.0f} s; check the servers of the mounts")
+    os._exit(Exit.REFUSED)
 
 
 @app.command(

@@ -64,6 +64,7 @@ from garbagetruck.cluster.store_comparison import Sights
 
 SPACES_MAX = 100
 SPACE_CHARACTERS_MAX = 300
+_SPACE_TEXTS = ("store", "purge_problem", "warning")
 """A node reports this many stores at most, and cuts their texts, so that a status always fits into one message."""
 
 _log = structlog.get_logger(__name__)
@@ -148,7 +149,7 @@ def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
     for registered in registry.handlers:
         with suppress(Exception):  # plug-in code; a status must not fail with it
             for told in map(asdict, islice(registered.handler.list_space(), SPACES_MAX)):
-                texts = {key: printable(told[key])[:SPACE_CHARACTERS_MAX] for key in ("store", "purge_problem")}
+                texts = {key: printable(told[key])[:SPACE_CHARACTERS_MAX] for key in _SPACE_TEXTS}
                 space = msgspec.convert(told | texts | {"handler": registered.settings.name}, Space)
                 if space.total_bytes and all(0 <= each < 2**63 for each in told.values() if isinstance(each, int)):
                     found[space.handler, space.store] = space

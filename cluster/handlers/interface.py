@@ -140,6 +140,8 @@ class Space:
     free_inodes: int = 0
     total_inodes: int = 0
     """0: the file system has no such limit, or does not report one."""
+    warning: str = ""
+    """What makes cleanups there less safe than they should be, with the remedy."""
 
 
 class SizedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots

@@ -5,6 +5,7 @@ which fails where a peer's or a client's would. Handlers check their own surroun
 """
 
 import asyncio
+import os
 import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -21,6 +22,9 @@ from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, 
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.config.values import Address
+from garbagetruck.cluster.handlers.file.handler import configured_roots
+from garbagetruck.cluster.handlers.file.roots import mount_warning
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.options import warnings_of
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
@@ -111,6 +115,9 @@ def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
         options = each.revealed()
         if each.kind == "sql":
             yield from warnings_of(each.name, options)
+        elif each.kind == "file":
+            with suppress(HandlerSettingsError):  # `check_handlers` reports it
+                yield from filter(None, map(mount_warning, map(os.path.realpath, configured_roots([each]))))
         elif each.kind == "s3" and options.get("endpoint_url") and "uploads" not in options:
             yield (  # no answer of the store shows it
                 f"handlers.{each.name}: a store that lists unfinished uploads by exact key only, as MinIO does after a"

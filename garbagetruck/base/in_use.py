@@ -32,7 +32,7 @@ def is_local(folder: str, _device: int) -> bool:
 
     The answer is remembered for as long as the folder has that device.
     """
-    return IS_LINUX and any(mount._replace(folder="/").is_whole for _, mount in views(Path(folder).resolve())[:1])
+    return IS_LINUX and any(mount.is_local for _, mount in views(Path(folder).resolve())[:1])
 
 
 def is_locked(id_file: int, path: str) -> bool:

@@ -24,10 +24,18 @@ class Mount(NamedTuple):
     source: str
 
     @property
+    def is_local(self) -> bool:
+        is_disk = self.source.startswith("/dev/") and self.kind.partition(".")[0] != "fuse"
+        return is_disk or self.kind in LOCAL_KINDS
+
+    @property
     def is_whole(self) -> bool:
         """Whether nothing lies above it. A part of a disk, a network share and a FUSE view hide what does."""
-        is_disk = self.source.startswith("/dev/") and self.kind.partition(".")[0] != "fuse"
-        return self.folder == "/" and (is_disk or self.kind in LOCAL_KINDS)
+        return self.folder == "/" and self.is_local
+
+
+def table() -> list[Mount]:
+    return [_mount(point, fields) for point, fields in rows(MOUNTS, 4) if "-" in fields]
 
 
 def rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
@@ -64,13 +72,12 @@ def views(path: Path) -> list[tuple[Path, Mount]]:
 
     The path itself is first. The others are in mounts that show more of the file system, and the widest is last.
     """
-    table = [_mount(point, fields) for point, fields in rows(MOUNTS, 4) if "-" in fields]
-    own_id = mount_id(path)
-    own = next((each for each in table if each.id == own_id and path.is_relative_to(each.point)), None)
+    mounts, own_id = table(), mount_id(path)
+    own = next((each for each in mounts if each.id == own_id and path.is_relative_to(each.point)), None)
     if own is None:
         return []
     found, top = [(path, own)], Path(own.folder)
-    wider = (each for each in table if each.device == own.device and Path(each.folder) in top.parents)
+    wider = (each for each in mounts if each.device == own.device and Path(each.folder) in top.parents)
     for mount in sorted(wider, key=lambda each: -len(each.folder)):
         same = Path(mount.point, top.relative_to(mount.folder))
         with suppress(OSError):
@@ -81,7 +88,7 @@ def views(path: Path) -> list[tuple[Path, Mount]]:
 
 def mounts_at(path: str) -> dict[str, Mount]:
     """The mounts whose mount point is this real path, by their ids."""
-    return {fields[0]: _mount(point, fields) for point, fields in rows(MOUNTS, 4) if point == path and "-" in fields}
+    return {each.id: each for each in table() if each.point == path}
 
 
 def _mount(point: str, fields: list[str]) -> Mount:

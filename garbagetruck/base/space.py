@@ -31,6 +31,8 @@ class Space:
     """0: the file system has no such limit, or does not report one."""
     purged_early_wall_ms: int = 0
     """When `purged_early` last rose. 0: never."""
+    warning: str = ""
+    """What makes this node's cleanups there less safe than they should be."""
 
 
 def merged(reports: Iterable[tuple[str, Space]]) -> Iterator[tuple[str, Space]]:

@@ -110,6 +110,9 @@ class Batch:
         """Close a descriptor after the hold. The last one of a removed file frees its blocks, which can take long."""
         self._descriptors.append(descriptor)
 
+    def close_last(self) -> None:
+        os.close(self._descriptors.pop())
+
     def has_trash(self) -> bool:
         """Whether the root may have a trash. Only a holder of the lock puts this cluster's things into one."""
         if self._has_trash is None:

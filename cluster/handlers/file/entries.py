@@ -4,12 +4,15 @@ A restore replaces nothing, follows no link, and stays below the root. All of th
 """
 
 import contextlib
+import errno
 import os
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from garbagetruck.base.nfs import refresh_path
+from garbagetruck.base.privileged import is_root
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import Root, locate
@@ -161,6 +164,7 @@ class RootTrash:
         *parents, name = (each.encode() for each in self.relative(entry.path).split("/"))
         if len(parents) != len(entry.note.parents):
             raise TrashError("its note is damaged")
+        refresh_path(Path(self.root.real, entry.path))
         return entry.note, parents, name
 
     @contextlib.contextmanager
@@ -185,6 +189,7 @@ class RootTrash:
 def root_trash(folder: str) -> Iterator[RootTrash]:
     """Open the trash of a root. Raises `TrashError`."""
     root = Root("", os.path.abspath(folder), os.path.realpath(folder))  # noqa: PTH100 - it must keep its links
+    refresh_path(Path(root.real, TRASH))
     with contextlib.ExitStack() as opened:
         with _explained(f"{folder}: "):
             descriptor = opened.enter_context(closing(os.open(root.real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
@@ -256,6 +261,8 @@ def _explained(subject: str = "") -> Iterator[None]:
         raise TrashError("something else is at its path; move that away, and repeat this") from error
     except OSError as error:
         remedy = "; free some space, and repeat this" if error.errno in NO_ROOM else ""
+        if error.errno == errno.EACCES and is_root():
+            remedy = "; NFS may give root no rights, so run this as the nodes' user, as with `sudo -u garbagetruck`"
         raise TrashError(f"{subject}{error.strerror or error}{remedy}") from error
     except (ForbiddenError, FenceBusyError) as error:
         raise TrashError(f"{subject}{error}") from error

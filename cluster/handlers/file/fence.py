@@ -6,7 +6,7 @@ the same target has overtaken it.
 Tokens alone are not enough, because a leader can be paused for an hour between comparing a file and renaming it. It
 holds the lock then, so nobody can finish the cleanup and re-create the file under a new lease: the rename still hits
 the old file. A leader that is paused before it has the lock finds a higher token when it resumes, and stops. The lock
-is `flock`, so it ends with its process.
+is `flock`, so it ends with its process. Only an NFS server keeps it when the holder's whole machine dies.
 
 Tokens are stored by target, because claims on different targets end in any order. The table still has a fixed size.
 Each bucket stores the latest token of up to `ENTRIES_PER_BUCKET` targets, and a floor: the highest token that it has
@@ -28,16 +28,18 @@ import errno
 import hashlib
 import os
 import re
+import shlex
 import struct
 import threading
 import time
 from collections.abc import Collection
 from typing import Any
 
+from garbagetruck.base.nfs import refresh_name, share_kind
 from garbagetruck.base.platforms import fcntl
 from garbagetruck.base.privileged import open_plain, pinned
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
-from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES
+from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChangedError, closing
 
 BUCKETS = 8_192
 ENTRIES_PER_BUCKET = 5
@@ -54,12 +56,22 @@ _TABLE_AT = 4_096
 _BUCKET = struct.Struct("<Q" + "QQ8s" * ENTRIES_PER_BUCKET)
 _FILE_BYTES = _TABLE_AT + BUCKETS * _BUCKET.size
 _NOTHING = b"\0" * FINGERPRINT_BYTES
+_ALL_BYTES = struct.Struct("h30x")
+"""A `struct flock` with only its kind set."""
 _FS_IOC_SETFLAGS = 0x40086602
 _FS_NOCOW_FL = 0x00800000
 
 
 class FenceBusyError(Exception):
     """Somebody else holds the lock. Try again soon; if it stays so, a process was stopped while it held it."""
+
+
+class LockHeldError(FenceBusyError):
+    """The holder is another process."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(f"another process holds the lock {path}")
+        self.path = path
 
 
 class FenceUnusableError(OSError):
@@ -71,6 +83,31 @@ class OvertakenError(AttemptError):
 
     def __init__(self, token: int, seen: int) -> None:
         super().__init__(f"claim {token} was overtaken: token {seen} has been seen", of_target=True)
+
+
+def try_lock(descriptor: int, device: int) -> bool:
+    """After False, close the file. NFS clients see no `flock` on the server's own disk, but a lock on all bytes."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock_bytes(descriptor, device, fcntl.F_WRLCK)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
+    if not share_kind(device):
+        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _ALL_BYTES.pack(kind))
+
+
+def require_free(path: str) -> None:
+    """Raise `RootChangedError` while a process holds this lock of a root, or of its trash. Blocks."""
+    with contextlib.suppress(OSError), closing(open_plain(path, os.O_RDWR)) as file:
+        if not try_lock(file, os.fstat(file).st_dev):
+            raise RootChangedError(
+                "a node that is stopped or dead holds a lock; continue it, or end it. NFS 3 keeps the lock until a dead"
+                f" machine boots; if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
+            )
 
 
 class FenceTable:
@@ -168,6 +205,7 @@ class Fence:
             try:
                 self._table.store()
             finally:
+                _lock_bytes(self._descriptor, self._file[0], fcntl.F_UNLCK)
                 fcntl.flock(self._descriptor, fcntl.LOCK_UN)
         finally:
             self._mutex.release()
@@ -194,29 +232,29 @@ class Fence:
     def _lock(self) -> None:
         if self._closed:
             raise FenceBusyError("the handler has been stopped")
-        while True:
-            if self._descriptor < 0:
-                self._open()
-            try:
-                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise FenceBusyError(f"another process holds the lock {self._path}") from None
-            # If the file was removed under a running node, two processes could hold one lock each.
-            try:
-                current = self._is_current()
-            except OSError:
-                self._drop()  # releases the lock, for which another node may be waiting
-                raise
-            if current:
-                break
-            self._drop()
-        if not self._checked:
-            try:
-                self._check_format()
-            except BaseException:
+        try:
+            while not self._lock_current_file():
                 self._drop()
-                raise
-            self._checked = True
+            if not self._checked:
+                self._check_format()
+                self._checked = True
+        except BaseException:
+            self._drop()  # releases the lock, for which another node may be waiting
+            raise
+
+    def _lock_current_file(self) -> bool:
+        """If the file was removed under a running node, two processes could hold one lock each."""
+        if self._descriptor < 0:
+            self._open()
+        if not try_lock(self._descriptor, self._file[0]):
+            raise LockHeldError(self._path)
+        if share_kind(self._file[0]):
+            refresh_name(self._path)
+        try:
+            named = os.lstat(self._path)
+        except FileNotFoundError:
+            return False
+        return self._file == (named.st_dev, named.st_ino)
 
     def _open(self) -> None:
         try:
@@ -229,13 +267,6 @@ class Fence:
         status = os.fstat(self._descriptor)
         self._file = (status.st_dev, status.st_ino)
         self._checked = False
-
-    def _is_current(self) -> bool:
-        try:
-            named = os.lstat(self._path)
-        except FileNotFoundError:
-            return False
-        return self._file == (named.st_dev, named.st_ino)
 
     def _check_format(self) -> None:
         found = os.pread(self._descriptor, len(_MAGIC), 0)
@@ -254,5 +285,5 @@ class Fence:
 
     def _drop(self) -> None:
         if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+            descriptor, self._descriptor = self._descriptor, -1
+            os.close(descriptor)  # on NFS it may raise, and has closed the file all the same

@@ -38,7 +38,7 @@ from garbagetruck.cluster.handlers.blocking import (
     RunBlocking,
 )
 from garbagetruck.cluster.handlers.file.batch import Batch
-from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError
+from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_free
 from garbagetruck.cluster.handlers.file.floor import Floor, parse_floor
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
@@ -67,6 +67,8 @@ TRASH_MS_MIN = 1_000
 TRASH_MS_MAX = 3_650 * 86_400_000
 LOCK_RETRY_S_MIN = 0.01
 LOCK_RETRY_S_MAX = 0.25
+LOCK_WAIT_S_MAX = 5.0
+"""A lock that stays taken for so long disables the handler until it is free. Its holder needs milliseconds."""
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
@@ -171,6 +173,8 @@ class FileHandler(BatchHandler):
         self._watchers: list[asyncio.Task[None]] = []
         self._fences: dict[tuple[str, str], Fence] = {}
         """By the root's name and the cluster's id."""
+        self._held_locks: dict[str, str] = {}
+        """By the root's name: a lock for which an attempt has waited in vain."""
         self._observations: dict[str, GatheredCalls[Batch]] = {}
         self._removals: dict[str, GatheredCalls[Batch]] = {}
         self._emptyings: dict[str, GatheredCalls[Batch]] = {}
@@ -210,13 +214,16 @@ class FileHandler(BatchHandler):
 
     @override
     def list_space(self) -> Sequence[Space]:
-        spaces = {name: self._purgers[name].space for name, state in self._states.items() if state.identity}
-        return [replace(space, store=name) for name, space in spaces.items() if space.total_bytes]
+        usable = ((name, state, self._purgers[name].space) for name, state in self._states.items() if state.identity)
+        return [replace(space, store=name, warning=state.warning) for name, state, space in usable if space.total_bytes]
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
         for name in self._states:
             await self._refresh(name, closely=True)
+            if name in self._held_locks:
+                await self._run_look[name](partial(require_free, self._held_locks[name]))
+                self._held_locks.pop(name, None)
         self._ids = {name: found for name in self._states if (found := self._usable(name).id)}
         return self._ids
 
@@ -377,6 +384,10 @@ class FileHandler(BatchHandler):
                     raise
                 return removal.interrupted(str(error))
             except FenceBusyError as error:
+                is_overdue = call.remaining_s() < max(reserve_s, 2 * reserve_s - LOCK_WAIT_S_MAX)
+                if isinstance(error, LockHeldError) and is_overdue and removal.untouched and self._ids is not None:
+                    self._held_locks[state.root.name] = error.path
+                    raise WrongStore(str(error)) from error
                 wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
                     return removal.interrupted(str(error))

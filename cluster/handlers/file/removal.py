@@ -12,6 +12,7 @@ Under the root's lock (fence.py), and with every name taken relative to the fold
    have stamped on it (`STAMP`).
 4. It is renamed to the tombstone, which must not exist, and compared again; what is not the same is put back. So
    whoever replaces the file between comparison and rename, without any lease, does not lose the new one either.
+   On NFS a rename can arrive minutes late, so the thing is also put back if its folder has moved meanwhile.
 5. The tombstone is removed. A directory is emptied outside the lock, and removed under it. Emptying stops
    after `TURN_S_MAX` with *goes on*, and the next turn or attempt continues at step 2.
 6. Where the operator asks for it, the folders that are empty now are removed, up to the root. Within a kept
@@ -43,6 +44,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
+from garbagetruck.base.nfs import is_nfs, refresh_name
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import (
@@ -78,6 +80,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     check_removable,
     empty_tree,
     fingerprint,
+    has_moved,
     identity,
     is_of_file,
     is_same_after_rename,
@@ -97,6 +100,7 @@ TURN_S_MAX = 0.5
 IN_PLACE_MAX = 100
 """So many things of a directory are removed under one hold of the lock, while it cannot be renamed."""
 NOT_TRASHED = "the trash had no room"
+REPLACED = "it was replaced while it was being removed"
 _OF_TARGET = frozenset(
     {
         errno.EACCES,
@@ -165,7 +169,7 @@ class Removal:
         """`device` is that of the place's root."""
         self._remove_empty_folders = remove_empty_folders and not call.within_kept
         self.place = place
-        self._device = device
+        self._device, self._is_nfs = device, is_nfs(device)
         self._fence = fence
         self.call = call
         self._directories = directories
@@ -350,12 +354,14 @@ class Removal:
                 return inode
         if self._renamed or self._is_in_trash(batch, parent, table):
             return None
+        if self._is_nfs:
+            refresh_name(self.place.name, parent)
         try:
             descriptor = os.open(self.place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except FileNotFoundError:
             return None
         batch.close_later(descriptor)
-        if not batch.folders.fresh and path_of(descriptor) != self._path:
+        if not batch.folders.fresh and (path_of(descriptor) != self._path or self._has_moved(parent)):
             return None
         status = os.fstat(descriptor)
         inode = self._take(batch, parent, descriptor, status, table, noted)
@@ -363,6 +369,9 @@ class Removal:
             with contextlib.suppress(OSError):
                 self._own_changes.record(status, os.fstat(descriptor))
         return inode
+
+    def _has_moved(self, parent: int) -> bool:
+        return self._is_nfs and has_moved(parent, Path(self._path).parent)
 
     def _take(
         self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable, noted: bytes | None
@@ -399,8 +408,10 @@ class Removal:
             self._removed = True  # it was there, and this attempt took its name
             self._deleted_bytes += bytes_of(status)
             return None
-        if not is_same_after_rename(status, moved):
-            self._put_back(parent, "it was replaced while it was being removed")
+        if not is_same_after_rename(status, moved) or self._has_moved(parent):
+            self._put_back(parent, REPLACED)
+        if self._is_nfs and self._is_file and status.st_nlink == 1:
+            batch.close_last()  # an open file would stay as `.nfs…`, and for ever if this machine died
         return self._dispose(parent, moved)
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
@@ -413,8 +424,8 @@ class Removal:
             self._note_progress(removed)
 
         found = look(parent, name)
-        if found is None or not is_same_after_rename(status, found):
-            raise AttemptError("it was replaced while it was being removed", of_target=True)
+        if found is None or not is_same_after_rename(status, found) or self._has_moved(parent):
+            raise AttemptError(REPLACED, of_target=True)
         if not self.call.may_proceed():
             raise StoppedError
         self._untouched = False
@@ -494,8 +505,8 @@ class Removal:
                 note = self._note(parent, status, self._purger.clock.now_ms(trash))
                 moved = shard.put(key, note, parent, self.place.name)
                 self._renamed, self._untouched = True, False
-                if moved is not None and not is_same_after_rename(status, moved):
-                    self._take_back(shard, note, parent, "it was replaced while it was being removed")
+                if moved is not None and (not is_same_after_rename(status, moved) or self._has_moved(parent)):
+                    self._take_back(shard, note, parent, REPLACED)
         except OSError as error:
             self._untouched &= note is None or error.errno in _REFUSALS | NO_ROOM
             if self._renamed or isinstance(error, UntrustedTrashError):

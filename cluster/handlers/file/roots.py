@@ -25,6 +25,7 @@ from pathlib import Path
 from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.mounts import MOUNTS, rows
+from garbagetruck.base.nfs import share_kind
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -60,6 +61,14 @@ WAIT_FOR_ID_S = 10.0
 """How long a node that is new to a marked root leaves it to the others to put a missing id back."""
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
 """The kernel shows `positive` as `pos`, and the default, `all`, not at all."""
+_UNSAFE_OPTIONS = {
+    **dict.fromkeys(
+        ("local_lock=all", "local_lock=flock"), "`nolock` or `local_lock`, so its lock stops no other node"
+    ),
+    **dict.fromkeys(("soft", "softerr"), "`soft` or `softerr`, so a deletion may take effect after it has failed"),
+    "nocto": "`nocto`, so a node may not see what the others write",
+}
+"""Of NFS. They do harm only together with another fault, so they get a warning."""
 
 
 class Markers:
@@ -216,6 +225,7 @@ class RootState:
     """Empty while it has none."""
     owner: int | None = None
     """The user to whom this process's new files belong there. None while it cannot create one."""
+    warning: str = ""
 
     def confirm(self, folder: int) -> None:
         """Raise `RootChangedError` unless the open root still has this id, and can be written."""
@@ -238,7 +248,9 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False, with_
             found = replace(before, root=root, identity=identify_root(folder), problem="")
             problem, owner = None, before.owner
             if found != before:
+                share_kind.cache_clear()  # the kernel gives a new mount the device number of an earlier one
                 problem, owner = _try_root(real, folder, markers, with_trash=with_trash)
+                found = replace(found, warning=mount_warning(real))
             elif closely:
                 os.fstatvfs(folder)
                 problem = problem_with(real) or markers.rival(real)
@@ -299,6 +311,13 @@ def _lookup_problem(real: str, device: int) -> str | None:
         f"the root {real} is on NFS that caches missing names, so a new file could pass for already gone; "
         f"mount {point} with the option lookupcache=positive"
     )
+
+
+def mount_warning(real: str) -> str:
+    """What makes cleanups in a root less safe than they should be, with the remedy."""
+    point, kind, options = mount_of(real, 0)
+    risks = [_UNSAFE_OPTIONS[each] for each in options if each in _UNSAFE_OPTIONS and kind in ("nfs", "nfs4")]
+    return f"{point} is mounted with {', and with '.join(risks)}; mount it without that" if risks else ""
 
 
 def mount_of(real: str, device: int) -> tuple[str, str, list[str]]:

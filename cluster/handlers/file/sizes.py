@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from garbagetruck.base.nfs import refresh_name
 from garbagetruck.base.privileged import pinned
 
 BLOCK_BYTES = 512
@@ -64,12 +65,14 @@ def sizes_within(folder: str) -> Iterator[Size]:
         yield size_of(status, names.get(status.st_ino, 1))
 
 
-def statuses_within(folder: str) -> Iterator[os.stat_result]:
-    """As `sizes_within`."""
+def statuses_within(folder: str, *, refresh: bool = False) -> Iterator[os.stat_result]:
+    """As `sizes_within`. With `refresh`, an NFS server is asked for each."""
     folders = [folder]
     while folders:
         with pinned(folder := folders.pop()) as held, os.scandir(held) as entries:
             for entry in entries:
+                if refresh:
+                    refresh_name(entry.path)
                 status = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(status.st_mode):
                     folders.append(f"{folder}/{entry.name}")

@@ -32,9 +32,9 @@ from pathlib import Path
 
 import msgspec
 
-from garbagetruck.base.platforms import IS_LINUX, fcntl
+from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.fence import FenceBusyError
+from garbagetruck.cluster.handlers.file.fence import FenceBusyError, LockHeldError, try_lock
 from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
     OnRemoved,
@@ -210,12 +210,12 @@ class Shard:
         with closing(os.open("lock", os.O_RDWR | os.O_CREAT | _FILE_FLAGS, 0o600, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
                 _hand_over(lock, self._owner)
-            until_s = time.monotonic() + self._lock_wait_s
-            while not _try_lock(lock):
+            until_s, opened = time.monotonic() + self._lock_wait_s, os.fstat(lock)
+            while not try_lock(lock, opened.st_dev):
                 if time.monotonic() >= until_s:
-                    raise FenceBusyError(f"another process holds a lock in {TRASH}")
+                    raise LockHeldError(path_of(lock))
                 time.sleep(LOCK_POLL_S)
-            if (named := self.look("lock")) is None or named.st_ino != os.fstat(lock).st_ino:
+            if (named := self.look("lock")) is None or named.st_ino != opened.st_ino:
                 raise FenceBusyError(f"an empty folder in {TRASH} has just been removed")
             yield
 
@@ -379,11 +379,3 @@ def _hand_over(lock: int, owner: int) -> None:
     status = os.fstat(lock)
     if status.st_uid != owner and status.st_size == 0 and status.st_nlink == 1 and path_of(lock).endswith("/lock"):
         os.fchown(lock, owner, -1)
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

@@ -5,6 +5,7 @@ Invariants:
 - No step follows a symbolic link.
 - No step leaves the root's device, nor its mount where the kernel has `openat2`.
 - A folder that was checked is used by its descriptor, so replacing its path has no effect.
+- On NFS the server is asked for each folder on the way, and for each thing that is found.
 - Every descriptor is closed.
 
 Must not know: claims, tokens.
@@ -25,6 +26,8 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
+from garbagetruck.base.files import is_there
+from garbagetruck.base.nfs import is_nfs, refresh_name, refresh_path
 from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.base.privileged import is_root, pinned
 from garbagetruck.base.roots import DRAWN_NAME
@@ -258,6 +261,8 @@ class Folders:
         self.fresh = not self.has_open(parents)
         if self.fresh:
             self.forget()
+            for top in {self._root.configured, self._root.real} if is_nfs(self._expected[0]) else ():
+                refresh_path(Path(top, *map(os.fsdecode, parents)))
             self._descriptor = _open_folder(self.root(), self._expected[0], parents)
             self._parents = parents
         return self._descriptor
@@ -324,6 +329,12 @@ def path_of(descriptor: int) -> str:
     return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115 - a Path costs more than the call
 
 
+def has_moved(folder: int, real: Path) -> bool:
+    """Whether another NFS client has taken an open folder away from its path. `path_of` cannot tell that."""
+    refresh_path(real)
+    return not (real.resolve() == real and is_there(real) and os.path.samestat(real.stat(), os.fstat(folder)))
+
+
 def step(directory: int, name: bytes, device: int) -> int | None:
     """Open a folder to walk on; None when there is none. Raises `ForbiddenError` for a link or a mount point."""
     try:
@@ -348,6 +359,10 @@ def step(directory: int, name: bytes, device: int) -> int | None:
 def look(directory: int, name: bytes) -> os.stat_result | None:
     """Look at a thing in a folder without following it; None when there is none."""
     try:
+        status = os.stat(name, dir_fd=directory, follow_symlinks=False)
+        if not is_nfs(status.st_dev):
+            return status
+        refresh_name(name, directory)
         return os.stat(name, dir_fd=directory, follow_symlinks=False)
     except FileNotFoundError:
         return None
@@ -532,6 +547,8 @@ class _Emptying:
 
 
 def _entered(directory: int, name: bytes, device: int) -> contextlib.AbstractContextManager[int]:
+    if is_nfs(device):
+        refresh_name(name, directory)
     descriptor = step(directory, name, device)
     if descriptor is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))

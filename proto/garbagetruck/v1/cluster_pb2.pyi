@@ -195,6 +195,7 @@ class Space(_message.Message):
     FREE_INODES_FIELD_NUMBER: _builtins.int
     TOTAL_INODES_FIELD_NUMBER: _builtins.int
     PURGED_EARLY_WALL_MS_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     handler: _builtins.str
     """The handler's name."""
     store: _builtins.str
@@ -225,6 +226,8 @@ class Space(_message.Message):
     """How many it can take in all. 0: it has no such limit, or does not report one."""
     purged_early_wall_ms: _builtins.int
     """When `purged_early` last rose, in milliseconds since 1970. 0: never."""
+    warning: _builtins.str
+    """What makes this node's cleanups there less safe than they should be, for people. Empty: nothing is known."""
     def __init__(
         self,
         *,
@@ -242,10 +245,11 @@ class Space(_message.Message):
         free_inodes: _builtins.int = ...,
         total_inodes: _builtins.int = ...,
         purged_early_wall_ms: _builtins.int = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "trash_bytes", b"trash_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "free_inodes", b"free_inodes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purged_early_wall_ms", b"purged_early_wall_ms", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "total_inodes", b"total_inodes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes", "floor_bytes", b"floor_bytes", "free_bytes", b"free_bytes", "free_inodes", b"free_inodes", "handler", b"handler", "purge_problem", b"purge_problem", "purged_bytes", b"purged_bytes", "purged_early", b"purged_early", "purged_early_wall_ms", b"purged_early_wall_ms", "purges_failed", b"purges_failed", "store", b"store", "total_bytes", b"total_bytes", "total_inodes", b"total_inodes", "trash_bytes", b"trash_bytes", "trash_entries", b"trash_entries", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__trash_bytes: _TypeAlias = _typing.Literal["trash_bytes"]  # noqa: Y015
     _WhichOneofArgType__trash_bytes: _TypeAlias = _typing.Literal["_trash_bytes", b"_trash_bytes"]  # noqa: Y015

@@ -262,7 +262,7 @@ async def test_i13_a_folder_that_was_partly_purged_in_place_is_not_restored(tmp_
 
 
 async def test_the_lock_of_a_removed_shard_is_not_held(tmp_path, monkeypatch):
-    def remove_first(_lock):
+    def remove_first(*_):
         monkeypatch.undo()
         opened.remove_if_empty(name)
         return True
@@ -274,7 +274,7 @@ async def test_the_lock_of_a_removed_shard_is_not_held(tmp_path, monkeypatch):
         trash_command(tmp_path, "restore", "42")
         for each in traces(tmp_path):
             each.unlink()
-        monkeypatch.setattr(trash, "_try_lock", remove_first)
+        monkeypatch.setattr(trash, "try_lock", remove_first)
         with opened.shard(name) as shard, pytest.raises(FenceBusyError), shard.locked():
             pass
         assert opened.shards() == []
