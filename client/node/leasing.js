@@ -143,6 +143,7 @@ class Leasing {
     const fields = { cleanup: own, root: places.seenRoot(place), ticket: block.ticket, drawn: true };
     block.mayRename = true;
     await this.#acquire(block, resourcePrefix + name, fields);
+    await places.refreshed(place);
     if (!places.isInBucket(place)) await places.create(places.locationOf(place), mode ?? undefined, isFolder);
     return place;
   }

@@ -22,6 +22,7 @@ const PROBE_PREFIX = ".garbagetruck-probe-";
 const UNIT_FILES = ["/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env"];
 const DRAWN_NAME = /gt0[a-z2-7]{13}/;
 const NOT_THERE = ["ENOENT", "ENOTDIR", "ENAMETOOLONG"];
+const NFS = 0x6969; // the `type` that `statfs` gives
 const O_TMPFILE = 0o20000000 | fs.constants.O_DIRECTORY; // of Linux
 const MARK_BYTES_MAX = 256;
 const LINKS_MAX = 40;
@@ -96,7 +97,7 @@ async function realName(typed) {
 
 /** The `place` of `realName`. `named` has its root as the program has typed it, so that a keep is named so. */
 async function placeOfName(typed) {
-  const place = await placeOf(await realName(typed));
+  const place = await refreshed(await placeOf(await realName(typed)));
   const plain = path.resolve(typed);
   const root = place.root && plain.endsWith(`/${place.path}`) && plain.slice(0, -place.path.length - 1);
   return { place, named: root && (await follow(root)).real === place.root ? { ...place, root } : place };
@@ -151,9 +152,21 @@ const readMark = shared(async (name) => {
   }
 });
 
+/** The same place, which an NFS client now sees as the server and the nodes do. garbagetruck/base/nfs.py says how. */
+async function refreshed(place) {
+  const isNfs = place.root && !isInBucket(place) && (await fs.statfs(place.root).catch(() => {}))?.type === NFS;
+  for (const each of isNfs ? upwards(locationOf(place)).reverse() : []) {
+    await fs.link("/proc", each).catch(() => {});
+    await openOnce(each);
+  }
+  return place;
+}
+
+const openOnce = shared((folder) => fs.opendir(folder).then((opened) => opened.close(), () => {}));
+
 /** The nodes look into buckets. It throws if nobody can tell. */
 async function isMissing(place) {
-  return !isInBucket(place) && !(await statOf(locationOf(place)));
+  return !isInBucket(place) && !(await statOf(locationOf(await refreshed(place))));
 }
 
 /** Whether the file system says so. After any other error the name may still be there. */
@@ -327,5 +340,5 @@ async function createLikeParent(folder) {
 module.exports = {
   BUCKET_SCHEME, DRAWN_NAME, SET_GROUP, accessProblem, asTyped, cleanerProblem, clusterProblem, create, follow,
   ignoring, isInBucket, isMissing, isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName,
-  realName, seenRoot, sightProblem, upwards, withParents,
+  realName, refreshed, seenRoot, sightProblem, upwards, withParents,
 };

@@ -623,7 +623,7 @@ class New(Temporary):
         )
         self._locks.append(places.lock(place))
         if not places.is_in_bucket(place):
-            places.create(places.path_of(place), self._mode, is_folder=self._is_folder)
+            places.create(places.path_of(places.refreshed(place)), self._mode, is_folder=self._is_folder)
         return place
 
 

@@ -17,7 +17,7 @@ from importlib import import_module
 from itertools import count
 from pathlib import Path
 
-from garbagetruck.base import mounts
+from garbagetruck.base import mounts, nfs
 from garbagetruck.base.hosts import HOST_FILE, machine_of
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.printing import printable
@@ -83,7 +83,16 @@ def place_of(location: str) -> Place:
 
 def place_of_name(typed: Path) -> Place:
     """Where a rename to this path puts a thing. It replaces a link, and does not follow it."""
-    return place_of(os.path.realpath(typed) if typed.name == ".." else str(typed.parent.resolve() / typed.name))
+    place = place_of(os.path.realpath(typed) if typed.name == ".." else str(typed.parent.resolve() / typed.name))
+    return refreshed(place)
+
+
+def refreshed(place: Place) -> Place:
+    """The same place, which an NFS client now sees as the server and the nodes do."""
+    with suppress(OSError):
+        if place.root and not is_in_bucket(place) and nfs.is_nfs(os.stat(place.root).st_dev):  # noqa: PTH116
+            nfs.refresh_path(path_of(place))
+    return place
 
 
 def spelled_like(place: Place, typed: Path) -> Place:
@@ -166,7 +175,7 @@ def lock(place: Place, *, is_part: bool = False) -> Lock:
 
 def is_missing(place: Place) -> bool:
     """The nodes look into buckets. Raises `OSError` if nobody can tell."""
-    return not is_in_bucket(place) and not _exists(path_of(place))
+    return not is_in_bucket(place) and not _exists(path_of(refreshed(place)))
 
 
 def is_name_gone(place: Place) -> bool:
