@@ -1,0 +1,321 @@
+"""Three nodes clean roots on a real NFS server, while other clients work there. The tests share one cluster."""
+
+import re
+
+import pytest
+
+from tests.architecture.checkout import ROOT as CHECKOUT
+from tests.deploy.nfs.guest import booted
+from tests.deploy.nfs.site import ADVISED, NODES, ROOT, SCRATCH, USER, Site
+
+pytestmark = [pytest.mark.long, pytest.mark.deploy]
+
+CHECK = "garbagetruck config check --config /etc/garbagetruck/node.toml"
+both_roots = pytest.mark.parametrize("root", [ROOT, SCRATCH], ids=["trash", "no-trash"])
+
+
+@pytest.fixture(scope="module", params=["4.2", "3"])
+def cluster(request, tmp_path_factory):
+    with booted(tmp_path_factory.mktemp("nfs")) as guest:
+        site = Site(guest, request.param)
+        site.found()
+        yield site
+
+
+@pytest.fixture
+def site(cluster):
+    """Every test leaves the cluster healthy, without a dead letter or an open breaker."""
+    cluster.until_healthy()
+    try:
+        yield cluster
+        cluster.until_healthy()
+    finally:
+        cluster.print_logs()
+
+
+@pytest.fixture(scope="module")
+def app(cluster):
+    """A program on a host with the default options."""
+    return cluster.program("app")
+
+
+@pytest.fixture(scope="module")
+def other(cluster):
+    """A program on a host with the advised options."""
+    return cluster.program("n3")
+
+
+def new_file(program, folder, text="garbage"):
+    return program(f"with gt.temp_file({folder!r}) as file: file.path.write_text({text!r})\nfile.path")
+
+
+def gone_count(site):
+    return site.status()["cleanup"]["already_gone"]
+
+
+@both_roots
+def test_blocks_leave_only_what_they_keep(site, app, other, root):
+    for number, program in enumerate((app, other)):
+        folder = f"{root}/blocks-{number}"
+        held, kept = program(f"""
+            held = stack.enter_context(gt.temp_file({folder!r}))
+            held.path.write_text("in use")
+            with gt.temp_dir({folder!r}) as work:
+                (work / "a/b").mkdir(parents=True)
+                (work / "a/b/c").write_text("garbage")
+            with gt.temp_file({folder!r}) as kept:
+                kept.path.write_text("kept")
+                kept.keep()
+            with gt.temp_file({folder!r}) as result:
+                result.path.write_text("result")
+                result.keep_as("{folder}/result")
+            held.path, kept.path
+        """)
+        site.until(lambda folder=folder: len(site.on_server(folder).split()) == 3)
+        assert [site.on_server(each) for each in (held, kept, f"{folder}/result")] == ["in use", "kept", "result"]
+        program("stack.close()")
+        site.until(lambda folder=folder: len(site.on_server(folder).split()) == 2)
+
+
+@both_roots
+def test_i14_a_renamed_folder_is_not_followed(site, app, root):
+    """Each cleanup in the folder has the leader cache it. The longer it is unchanged, the longer that lasts."""
+    staging, album, handler = f"{root}/staging/7", f"{root}/album-7", "file" if root == ROOT else "scratch"
+    site.until_gone(new_file(app, staging))
+    app(f"""
+        truck = stack.enter_context(gt.connect_sync())
+        Path("{staging}/cover").write_text("kept")
+        lease = truck.acquire("{root}/cover", holder="app", ttl=600, cleanup="{handler}:path=staging/7/cover")
+    """)
+    site.type(f"for second in $(seq 8); do stat {staging}/cover; sleep 1; done", site.leader(), USER)
+    before = gone_count(site)
+
+    app(f"""
+        os.rename("{staging}", "{album}")
+        with gt.use("{album}/cover") as cover:
+            cover.keep()
+        truck.release(lease)
+    """)
+    new = new_file(app, staging)
+
+    site.until(lambda: not site.status()["resources"])
+    assert (site.on_server(f"{album}/cover"), site.on_server(new), gone_count(site)) == ("kept", None, before + 1)
+
+
+@both_roots
+def test_i14_nothing_kept_goes_while_folders_are_renamed(site, app, other, root):
+    """Each round's name in `busy` is cleaned while the earlier round's file has that name in its album."""
+    handler = "file" if root == ROOT else "scratch"
+    for program in (app, other):
+        program("truck = stack.enter_context(gt.connect_sync())")
+    for number in range(20):
+        (app, other)[number % 2](f"""
+            with gt.temp_file("{root}/busy") as first:
+                Path("{root}/busy/{number}").write_text("kept")
+                lease = truck.acquire("{root}/{number}", holder="app", ttl=600, cleanup="{handler}:path=busy/{number}")
+                first.path.unlink()
+            os.rename("{root}/busy", "{root}/busy-{number}")
+            truck.release(lease)
+            with gt.temp_file("{root}/busy") as second:
+                second.path.write_text("garbage")
+            while not truck.resources.get(second.lease.resource).state == "cleaned":
+                __import__("time").sleep(0.05)
+        """)
+        assert site.on_server(f"{root}/busy") == "", "the garbage is gone"
+    site.until(lambda: not site.status()["resources"])
+    assert [site.on_server(f"{root}/busy-{number}/{number}") for number in range(20)] == ["kept"] * 20
+
+
+def test_a_ticket_finds_a_folder_that_was_cached_as_missing(site, app, other):
+    look = f"for second in $(seq 5); do test ! -e {ROOT}/late-$NAME; sleep 1; done"
+    produce = (
+        "with gt.temp_file('{}') as file:\n  file.path.write_text('upload')\n  ticket = file.hand_over('1h')\nticket"
+    )
+
+    site.type(f"NAME=python; {look}", user=USER)
+    ticket = other(produce.format(f"{ROOT}/late-python"))
+    assert app(f"with gt.take_over({ticket!r}) as file: text = file.path.read_text()\ntext") == "upload"
+
+    site.type(f"NAME=node; {look}", user=USER)
+    ticket = other(produce.format(f"{ROOT}/late-node"))
+    take = f"gt.takeOver('{ticket}', (file) => require('fs').readFileSync(file.path, 'utf8')).then(console.log)"
+    assert site.node_js(take) == "upload\n"
+
+
+def test_i17_a_cached_file_that_is_gone_is_not_called_permanent(site, app, other):
+    path = other(f"file = stack.enter_context(gt.temp_file({ROOT!r})); file.path")
+    site.type(f"for second in $(seq 8); do stat {path}; sleep 1; done", user=USER)
+    other("stack.close()")
+    site.until_gone(path)
+    assert app(f"try:\n  with gt.use({path!r}): is_gone = False\nexcept gt.Gone:\n  is_gone = True\nis_gone")
+
+
+def test_a_new_thing_is_made_where_its_lease_says(site, app, other):
+    """Its folder has been renamed by another host."""
+    for language in ("python", "node"):
+        folder = f"{ROOT}/inbox/{language}"
+        site.until_gone(new_file(app, folder))
+        site.type(f"for second in $(seq 8); do stat {folder}; sleep 1; done", user=USER)
+        other(f"os.rename({folder!r}, '{folder}-done')")
+        if language == "python":
+            new_file(app, folder)
+        else:
+            site.node_js(f"gt.tempFile('{folder}', () => {{}})")
+        site.until(lambda: not site.status()["resources"])
+        assert (site.on_server(folder), site.on_server(f"{folder}-done")) == ("", "")
+
+
+def test_the_trash_is_restored_from_another_host(site, app):
+    path = app(f"file = stack.enter_context(gt.temp_file({ROOT!r})); file.path.write_text('again'); file.path")
+    app("stack.close()")
+    site.until_gone(path)
+    restore = f"garbagetruck trash restore {path} --root {ROOT}"
+
+    code, said = site.attempt(restore)
+    assert (code, f"sudo -u {USER}" in said) == (1, True), said
+    site.type(restore, user=USER)
+
+    assert site.on_server(path) == "again"
+
+
+def test_i18_a_folder_stays_while_an_orphan_writes_to_an_open_file(site):
+    """The server hears of those writes only every half minute."""
+    doomed = site.program()
+    folder, writer = doomed(f"""
+        import subprocess
+        work = stack.enter_context(gt.temp_dir({SCRATCH!r}))
+        loop = "exec > video; while echo frame; do sleep 0.5; done"
+        encoder = subprocess.Popen(["sh", "-c", loop], cwd=work.path, stdin=subprocess.DEVNULL)
+        work.path, encoder.pid
+    """)
+    site.type(f"kill -KILL {doomed('os.getpid()')}")
+
+    site.until_warned("not yet")
+    site.until(lambda: (site.on_server(f"{folder}/video") or "").count("frame") > 120 or not site.on_server(folder))
+
+    assert site.on_server(folder) == "video\n"
+    site.type(f"kill {writer}")
+    site.until_gone(folder)
+
+
+@pytest.mark.parametrize("trash", ["", "7d"], ids=["no-trash", "trash"])
+@pytest.mark.parametrize("change", ["folder", "file"])
+def test_i5_a_rename_that_arrives_late_is_undone(site, change, trash):
+    """A second mount has caches of its own, as another client has."""
+    name = f"late-{change}-{trash}"
+    site.mount("n1", "nosharecache", "second", "/mnt/uploads")
+    program = site.program("n1")
+    said = program(f"""
+        import sys; sys.path.insert(0, "{CHECKOUT}")
+        from tests.deploy.nfs.late_rename import clean_late
+        clean_late(Path("/srv/scratch/{name}"), Path("/mnt/uploads/{name}"), {change!r}, {trash!r})
+    """)
+    site.type("umount /mnt/uploads", "n1")
+
+    assert "put back" in said
+    assert site.on_server(f"/srv/scratch/{name}/{'album' if change == 'folder' else 'staging'}/cover") == "in use"
+
+
+@pytest.mark.parametrize(("holder", "rival"), [("n1", "app"), ("nfs", "n1"), ("n1", "nfs")])
+def test_i5_the_fence_holds_between_hosts(site, holder, rival):
+    """Also for a node that runs on the server's own disk."""
+    programs = [site.program(host) for host in (holder, rival)]
+    for host, program in zip((holder, rival), programs, strict=True):
+        program("from garbagetruck.cluster.handlers.file.fence import Fence")
+        program(f"fence = Fence({'/export/second' if host == 'nfs' else '/srv/scratch'!r}, '{holder} {rival}')")
+    attempt = (
+        "try:\n  with fence as table: said = table.admit('a', 1)\nexcept Exception as error:\n  said = error\nsaid"
+    )
+
+    programs[0]("stack.enter_context(fence).admit('a', 2)")
+    assert "holds the lock" in programs[1](attempt)
+    programs[0]("stack.close()")
+    assert "overtaken" in programs[1](attempt)
+
+
+@both_roots
+def test_i4_cleanups_go_on_after_a_leader_died_with_the_lock(site, app, root):
+    leader, folder = site.leader(), f"{root}/backlog"
+    held = app(f"held = stack.enter_context(gt.temp_file({root!r})); held.path")
+    site.type("garbagetruck cleanup pause -A")
+    app(f"for _ in range(150):\n  with gt.temp_file({folder!r}): pass")
+    site.type("garbagetruck cleanup resume -A --yes > /dev/null 2>&1 &")
+    disk = "/export/first" if root == ROOT else "/export/second/root"
+    is_locked = f'grep -q "POSIX .*:$(stat -c %i {disk}/.garbagetruck-fence-????????????) " /proc/locks'
+    pid = site.type("cat /run/node.pid", leader).strip()
+    site.type(f"until {is_locked} && kill -STOP {pid} && sleep 0.2 && {is_locked}; do kill -CONT {pid}; done", "nfs")
+    site.guest.unplug(leader)
+    site.signal(leader, "KILL")
+
+    said, remedies = site.until_warned("holds a lock") if site.version == "3" else "", set()
+
+    def follow_status():
+        """The leader may have held a lock in the trash, too. NFS 4 needs no help."""
+        for remedy in set(re.findall(r"`(rm .*?)`", site.ask_status()[2] * (site.version == "3"))) - remedies:
+            site.type(remedy, user=USER)
+            remedies.add(remedy)
+        return site.on_server(folder) == ""
+
+    site.until(follow_status)
+    assert "close-breaker" not in said
+
+    site.guest.plug(leader)
+    site.type(f"while kill -0 {pid}; do sleep 0.1; done; systemctl start garbagetruck", leader)
+    assert (site.on_server(held), app("held.lease.lost.is_set()")) == ("", False)
+    app("stack.close()")
+
+
+def test_a_silent_server_only_delays_cleanups(site, app):
+    leader = site.leader()
+    follower = next(each for each in NODES if each != leader)
+    held = app(f"held = stack.enter_context(gt.temp_file({ROOT!r})); held.path")
+    app(f"""
+        truck = stack.enter_context(gt.connect_sync())
+        Path("{ROOT}/due").touch()
+        lease = truck.acquire("due", holder="app", ttl=600, cleanup="file:path=due")
+    """)
+    site.guest.unplug("nfs")
+    try:
+        app("truck.release(lease)")
+        site.until_warned(f"disabled on {leader}: its store has not answered")
+        code, said = site.attempt(CHECK, follower, USER)
+        assert (code, "has not answered" in said) == (1, True), said
+        site.type("systemctl restart garbagetruck", follower)
+        site.until(lambda: site.ask_status("--safe-to-stop")[0] == 0)
+    finally:
+        site.guest.plug("nfs")
+
+    site.until_gone(f"{ROOT}/due")
+    assert (site.on_server(held), app("held.lease.lost.is_set()")) == ("", False)
+    app("stack.close()")
+
+
+def test_a_node_names_what_is_wrong_with_its_mounts_and_cleans_once_they_are_right(site, app):
+    def mount(options):
+        site.type(f"umount --lazy {ROOT} /srv/scratch || true", "n2")
+        for disk in ("first", "second") if options is not None else ():
+            site.mount("n2", options, disk)
+
+    site.type("systemctl stop garbagetruck", "n2")
+    mount(None)
+    site.type("systemctl start garbagetruck", "n2")
+    site.until_warned(f"disabled on n2: the root {SCRATCH} is not a folder")
+    assert site.type(f"ls -A {ROOT}", "n2") == ""
+
+    for options, words, code in (
+        ("", "with the option lookupcache=positive", 1),
+        (f"{ADVISED},soft", "`soft`", 0),
+        *([(f"{ADVISED},nolock", "`nolock`", 0)] if site.version == "3" else ()),
+    ):
+        mount(options)
+        site.until_warned(words)
+        checked, said = site.attempt(CHECK, "n2", USER)
+        assert (checked, words in said) == (code, True), said
+
+    mount(ADVISED)
+    site.until(lambda: site.status().get("warnings") == [])
+    if site.leader() != "n2":
+        site.type("garbagetruck leader transfer --to n2")
+    for root in (ROOT, SCRATCH):
+        site.until_gone(new_file(app, root))
+    assert site.leader() == "n2"
