@@ -183,8 +183,8 @@ class PeerStatus(Protocol):
         """This node, at this moment."""
         ...
 
-    async def ask(self, member: MemberRecord) -> NodeStatus:
-        """The status of `member`. Raises `PeerUnreachable`. The caller sets the deadline by cancelling."""
+    async def ask(self, member: MemberRecord, *, check: bool = False) -> NodeStatus:
+        """The status of `member`, with the `failures` of a new `check`. Raises `PeerUnreachable`. Has no deadline."""
         ...
 
 

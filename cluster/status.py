@@ -112,6 +112,8 @@ class NodeStatus:
     spaces: tuple[Space, ...] = ()
     clock_speed: float = 1.0
     """On the leader: cluster time as a share of real time, lately. 1 until that is measured."""
+    failures: tuple[tuple[str, str], ...] = ()
+    """From its latest check: (what the node has failed to do, and with which peer if that concerns a link)."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

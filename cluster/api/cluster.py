@@ -24,8 +24,8 @@ from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2
 
-PEER_TIMEOUT_S = 0.5
-"""How long a status waits for the other nodes."""
+PEER_TIMEOUT_S_MIN, PEER_TIMEOUT_S_MAX = 0.55, 0.75
+"""How long a status waits for the other nodes, by its caller's deadline. Their checks take up to half a second."""
 PROGRESS_INTERVAL_S = 0.5
 """The interval between progress reports of a verification."""
 MEMBER_ROLES: Mapping[MemberRole, cluster_pb2.MemberRole.ValueType] = {
@@ -45,7 +45,7 @@ def snapshot_message(record: SnapshotRecord) -> cluster_pb2.Snapshot:
 async def get_status(call: Call, _request: cluster_pb2.GetStatusRequest) -> cluster_pb2.GetStatusResponse:
     view = await call.read(STALE)
     members = view.machine.members()
-    heard = await _ask_all(call, members)
+    heard = await _ask_all(call, members, check=True)
     view = await call.read(STALE)
     return cluster_pb2.GetStatusResponse(status=cluster_status(call, view, members, heard))
 
@@ -204,11 +204,10 @@ async def _check_quorum_without(call: Call, member_id: str, members: tuple[Membe
         )
 
 
-async def _ask_all(call: Call, members: tuple[MemberRecord, ...]) -> dict[str, NodeStatus]:
+async def _ask_all(call: Call, members: tuple[MemberRecord, ...], *, check: bool = False) -> dict[str, NodeStatus]:
     """The current status of each member that answers in time."""
     own = call.node.peers.own()
-    others = [member for member in members if member.id != own.node_id]
-    answers = await asyncio.gather(*(_ask(call, member) for member in others))
+    answers = await asyncio.gather(*(_ask(call, member, check=check) for member in members))
     heard = {own.node_id: own}
     heard.update((answer.node_id, answer) for answer in answers if answer is not None)
     call.node.last_heard.update(heard)
@@ -217,10 +216,12 @@ async def _ask_all(call: Call, members: tuple[MemberRecord, ...]) -> dict[str, N
     return heard
 
 
-async def _ask(call: Call, member: MemberRecord) -> NodeStatus | None:
+async def _ask(call: Call, member: MemberRecord, *, check: bool) -> NodeStatus | None:
+    is_own = member.id == call.node.gateway.header().node_id  # a check that was cut short must not count as passed
+    timeout_s = None if is_own else min(max(PEER_TIMEOUT_S_MIN, 0.8 * call.timeout_s), PEER_TIMEOUT_S_MAX)
     try:
-        async with asyncio.timeout(PEER_TIMEOUT_S):
-            status = await call.node.peers.ask(member)
+        async with asyncio.timeout(timeout_s):
+            status = await call.node.peers.ask(member, check=check)
     except (PeerUnreachable, TimeoutError):
         return None
     return status if status.node_id == member.id else None

@@ -1,7 +1,8 @@
 """Builds the cluster's status from the machine and from what the nodes report: counts, nodes, warnings, notices."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, quorum_of
 from garbagetruck.base.units import MIB
@@ -107,15 +108,34 @@ def node_message(member: MemberRecord, now: NodeStatus | None, last: NodeStatus 
 
 
 def _quorum(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> Quorum:
-    """A node that answers does not count while it shuts down, or lacks the leader or a Raft connection with it."""
-    apart = {name for each in heard.values() for name in each.voters_apart}
+    """A node that answers does not count while it is sick, shuts down, or lacks the leader or a connection with it."""
+    sick = [(name, warning) for name, warning in _sick(heard, leader_id) if name in heard]
+    apart = {name for each in heard.values() for name in each.voters_apart} | dict(sick).keys()
     serving = {
         name: each
         for name, each in heard.items()
         if each.role is (NodeRole.LEADER if name == leader_id else NodeRole.FOLLOWER)
         and not (each.not_ready or each.leader_id == "" or name in apart)
     }
-    return quorum_of({each.id: each.role for each in members}, serving, leader_id)
+    quorum = quorum_of({each.id: each.role for each in members}, serving, leader_id)
+    reasons = [f"the disk of {name} is almost full" for name, each in heard.items() if each.storage_low]
+    reasons += (warning for _, warning in sick if not quorum.safe_to_stop)
+    return replace(quorum, safe_to_stop=False, unsafe_because=reasons[0]) if reasons else quorum
+
+
+def _sick(heard: Mapping[str, NodeStatus], leader_id: str) -> Iterator[tuple[str, str]]:
+    """(node, warning) for what failed in the checks. All links between the other nodes work.
+
+    A link has two ends. The one with more broken links is blamed, or else one that is silent, or does not lead.
+    """
+    failures = [(name, what, peer) for name, each in heard.items() for what, peer in each.failures]
+    yield from ((name, f"{name} has failed to {what}") for name, what, peer in failures if not peer)
+    links = {frozenset((name, peer)) for name, _, peer in failures if peer}
+    while ends := Counter(name for link in links for name in link):
+        name = max(ends, key=lambda each: (ends[each], each not in heard, each != leader_id, each))
+        peers = sorted(peer for link in links if name in link for peer in link - {name})
+        yield name, f"{name} has failed to exchange a large message with {', '.join(peers)}"
+        links = {link for link in links if name not in link}
 
 
 def access_message(facts: AccessFacts) -> access_pb2.AccessStatus:
@@ -164,6 +184,7 @@ def status_warnings(members: Sequence[MemberRecord], heard: Mapping[str, NodeSta
         if behind > LAG_ENTRIES_MAX:
             found.append(f"{status.node_id} has {behind} entries of the log still to apply")
     found.extend(status.membership_waits for status in heard.values() if status.membership_waits)
+    found.extend(warning for _, warning in _sick(heard, leader_id))
     found.extend(_apart(members, heard, leader_id))
     found.extend(f"{status.node_id}: {status.archive_waits}" for status in heard.values() if status.archive_waits)
     found.extend(

@@ -266,6 +266,7 @@ class NodeParts:
             history_warnings=tuple(recorder.warnings()) if leading and recorder is not None else (),
             spaces=spaces_of(self.world.handlers),
             clock_speed=self.clock_watch.speed,
+            failures=self.board.routine_failures,
             cluster_id=self.identity.cluster_id,
             last_index=log.last_index,
             operations_waiting=core.queue.waiting_operations,
@@ -395,10 +396,10 @@ class NodeParts:
         )
         self.worker_calls: WorkerCalls = self._own_worker_calls
         core.digests.report_through(self.gateway)
+        self.board = board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh, core.log)
         self.health = Health(
             core.log, core.applier, core.enrolment, lambda node: node == identity.node_id or node in self.mesh.connected
         )
-        self.board = NodeStatusBoard(identity.node_id, self.status, core.machine, self.mesh)
         self.store_watch = StoreWatch(
             registry=self.world.handlers,
             machine=core.machine,
@@ -407,7 +408,9 @@ class NodeParts:
             queue=core.queue,
             on_spelled=core.access.take_stores,
         )
-        self.mesh.serve(self.forward_handler.handle, self.board.own, lambda: known_places(core.directory.places))
+        self.mesh.serve(
+            self.forward_handler.handle, board.own, lambda: known_places(core.directory.places), board.checked
+        )
 
 
 def api_server(node: NodeParts) -> ApiServer:

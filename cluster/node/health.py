@@ -1,11 +1,11 @@
-"""A node's health: its readiness, its status for the API and the peers, its clock's speed, and a lost majority.
+"""A node's health: its readiness, its checks, its status for others, its clock's speed, and a lost majority.
 
-Everything here only reads the node's state, from memory.
+Apart from the checks, everything here only reads the node's state, from memory.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
@@ -21,6 +21,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord
 from garbagetruck.cluster.members.membership import Enrolment
 from garbagetruck.cluster.raft.log import LogStatus, ReplicatedLog
+from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.replication.applier import Applier, ApplyListener
 from garbagetruck.cluster.replication.leadership import Leadership, LeadershipObserver
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
@@ -30,6 +31,12 @@ HANDLERS_MAX = 100
 """A status that is sent lists at most this many handlers of each kind."""
 CLOCK_SPAN_MS = 5_000
 CLOCK_SPANS = 7
+CHECK_S_MAX = 0.5
+CHECK_STEP_S = 0.02
+"""Calls within one step share their record and messages, which bounds what a flood of calls costs."""
+ROUTINE_CHECK_S = 2.0
+STUCK_CHECKS_MAX = 2
+"""A disk hangs if it syncs nothing during more routine checks. All disks may be slow at once, and must stay ready."""
 
 _log = structlog.get_logger(__name__)
 
@@ -56,6 +63,7 @@ class Health:
     can_reach: Callable[[str], bool]
     """Whether requests can be forwarded to the given node."""
     draining: bool = field(default=False, init=False)
+    stuck_checks: int = field(default=0, init=False)
 
     @property
     def ready(self) -> bool:
@@ -73,19 +81,23 @@ class Health:
                 f"the leader, {status.leader}, cannot be reached at its peer address",
             ),
             (lag_entries > LAG_ENTRIES_MAX, f"{lag_entries} committed entries are not applied yet"),
+            (self.stuck_checks > STUCK_CHECKS_MAX, "writes to the data disk hang"),
             (not self.enrolment.complete, "the cluster does not have this node's record yet"),
         )
         return tuple(reason for applies, reason in found if applies)
 
 
-@dataclass(frozen=True)
+@dataclass
 class NodeStatusBoard(PeerStatus):
-    """The status of any member, with its digest. It never waits for the log."""
+    """The status of any member, with its digest, and this node's checks. They need no leader and no log entry."""
 
     node_id: str
     status: Callable[[], NodeStatus]
     machine: Machine
     peers: PeerMesh
+    log: Replica
+    routine_failures: tuple[tuple[str, str], ...] = field(default=(), init=False)
+    _synced: int = field(default=0, init=False)
 
     @override
     def own(self) -> NodeStatus:
@@ -98,8 +110,38 @@ class NodeStatusBoard(PeerStatus):
         )
 
     @override
-    async def ask(self, member: MemberRecord) -> NodeStatus:
-        return self.own() if member.id == self.node_id else (await self.peers.ask_status(member.id)).status(member.id)
+    async def ask(self, member: MemberRecord, *, check: bool = False) -> NodeStatus:
+        nodes = (self.node_id, *self.peers.connected) if check else ()
+        if member.id != self.node_id:
+            return (await self.peers.ask_status(member.id, nodes)).status(member.id)
+        return await self.checked(self.own(), nodes) if check else self.own()
+
+    async def checked(self, status: NodeStatus, nodes: Iterable[str]) -> NodeStatus:
+        """Sync a new record, and send a large message on both connections to each of `nodes`. Add what fails."""
+        now_s, peers = asyncio.get_running_loop().time, sorted({*nodes} - {self.node_id})
+        number, until_s = int(now_s() / CHECK_STEP_S) + 1, now_s() + CHECK_S_MAX
+        while True:
+            await asyncio.sleep(CHECK_STEP_S)  # so all calls that share a number have begun before its check does
+            vitals, answered = self.log.check(number), self.peers.check_links(number)
+            self._synced = vitals.synced
+            silent = [each for each in peers if min(vitals.answered.get(each, 0), answered.get(each, 0)) < number]
+            failures = [("reach", each) for each in silent]
+            if self._synced < number:
+                failures.append((f"sync a write to its data disk within {CHECK_S_MAX} s", ""))
+            if not failures or now_s() >= until_s:
+                break
+        if vitals.is_starved:
+            failures.append(("keep running: it stands still again and again, as if it lacked processor time", ""))
+        return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)
+
+    async def check_routinely(self, health: Health) -> None:
+        """For readiness and the metrics, until cancelled. A node that is down is left to other alerts."""
+        while True:
+            synced = self._synced
+            await asyncio.sleep(ROUTINE_CHECK_S)
+            status = await self.checked(self.status(), self.peers.connected | self.log.status.connected)
+            self.routine_failures = status.failures
+            health.stuck_checks = health.stuck_checks + 1 if self._synced == synced else 0
 
 
 class ClockWatch(ApplyListener):

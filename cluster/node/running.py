@@ -213,6 +213,7 @@ class ServerNode(Node):
             _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
         self.tasks.start(self.api.follow_readiness(), "follow-readiness")
         self.tasks.start(self.api.report_lockouts(), "report-lockouts")
+        self.tasks.start(self.board.check_routinely(self.health), "routine-checks")
 
     @override
     async def _drain_ports(self) -> None:

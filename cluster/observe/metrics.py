@@ -39,6 +39,7 @@ def _of_node(status: NodeStatus) -> Iterable[Metric]:
     yield _gauge("server_has_leader", "Whether a leader is known.", bool(status.leader_id))
     yield _gauge("server_is_leader", "Whether this node leads.", status.role is NodeRole.LEADER)
     yield _gauge("ready", "Whether this node can answer clients; /readyz says why not.", not status.not_ready)
+    yield _gauge("checks_failing", "How many checks of its disk, links and processor fail now.", len(status.failures))
     yield _gauge("peers_connected", "Peers with a live Raft connection.", status.peers_connected)
     refused = CounterMetricFamily(
         "garbagetruck_peers_refused",

@@ -101,9 +101,8 @@ class Admission:
         since = 0 if self._voters is None else self._voters.voting_since
         format_ = self._entry_format
         place = own.cluster_id, own.incarnation, own.node_id, own.disk_id
-        if self._origin is None:
-            return Hello(self._protocol, *place, to, format_, since)
-        return Hello(self._protocol, *place, to, format_, since, self._origin.mark, self._origin.name)
+        mark, origin = (None, "") if self._origin is None else (self._origin.mark, self._origin.name)
+        return Hello(self._protocol, *place, to, format_, since, mark, origin, answers_checks=True)
 
     def yields_to(self, hello: Hello) -> bool:
         """Whether the sender's connection wins when both nodes dial at once. The greater id wins."""
@@ -186,6 +185,7 @@ class Admission:
 
 GUESTS_MAX = VOTERS_MAX
 """Further guests are refused: there cannot be more voters than this."""
+LARGER_THAN_JUMBO_FRAME = bytes(10 * 1024)
 
 
 class PeerConnection:
@@ -200,6 +200,8 @@ class PeerConnection:
         """The peer's greeting, once it is admitted."""
         self.counts = True
         """Whether the peer's name and disk match what this node knows so far (`Admission.counts`)."""
+        self.asked = self.answered = 0
+        """The numbers of the latest checks: see `Connections.check_links`."""
 
     @property
     def name(self) -> str:
@@ -326,6 +328,16 @@ class Connections:
             elif now_ns - connection.sent_ns >= settings.keep_alive_ms * NS_PER_MS:
                 self.send(connection, wire.Alive())
 
+    def check_links(self, number: int) -> dict[str, int]:
+        """Send each peer one large message for this check. Returns the latest check that each has answered."""
+        for each in [*self._established.values()]:
+            if each.asked < number:
+                each.asked = number
+                self.send(each, wire.Alive(asks=number, padding=LARGER_THAN_JUMBO_FRAME))
+            if each.hello is not None and not each.hello.answers_checks:
+                each.answered = each.asked  # the connection is all that an old node can show
+        return {peer_id: each.answered for peer_id, each in self._established.items()}
+
     def extend_timeouts(self) -> None:
         """Extend the timeouts after a pause of this process: messages may have arrived that were not read yet."""
         now_ns = self._monotonic_ns()
@@ -366,6 +378,10 @@ class Connections:
             self._drop(connection, "greeting out of place")
         elif not isinstance(message, wire.Alive):
             self._listener.on_peer_message(connection, message)
+        elif message.asks:
+            self.send(connection, wire.Alive(answers=message.asks))
+        elif message.answers:
+            connection.answered = message.answers
 
     def _on_refused(self, connection: PeerConnection, reason: str) -> None:
         self._drop(connection, "refused by peer", why=reason[:200])

@@ -12,6 +12,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -19,7 +20,7 @@ from typing import Any, TypeVar, cast
 
 import structlog
 
-from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.raft.connections import Peering
 from garbagetruck.cluster.raft.cursor import LogCursor, Run, read_run
 from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
@@ -55,6 +56,18 @@ ResultT = TypeVar("ResultT")
 
 READ_AFTER_PAUSE_S = 0.002
 """How long a node waits after a pause, so that its sockets are read first."""
+STARVED_S = 10
+
+
+@dataclass(slots=True)
+class Vitals:
+    """What checks have shown so far. Their numbers rise. The Raft thread writes this, and the main loop reads it."""
+
+    synced: int = 0
+    answered: Mapping[str, int] = field(default_factory=dict)
+    is_space_low: bool = False
+    is_starved: bool = False
+    """The thread stood still for an election timeout twice within `STARVED_S`. It may pass a check in between."""
 
 
 class Replica:
@@ -208,6 +221,11 @@ class Replica:
     def free_bytes(self) -> int:
         """The free space on the journal's disk, as of the last second; 0 before the first measurement."""
         return 0 if self._engine is None else self._engine.journal.writer.free_bytes or 0
+
+    def check(self, number: int) -> Vitals:
+        """Sync a new record, and send each peer a large message, once for each `number`. Repeat it for the results."""
+        self._call_in(lambda engine: engine.check(number))
+        return self._open_engine.vitals
 
     @property
     def cursor(self) -> LogCursor:
@@ -460,6 +478,8 @@ class Engine:
         self._loop = loop
         self._turned_ns = monotonic_ns()
         self._turn_due = self._advance_due = False
+        self.vitals, self._checked = Vitals(), 0
+        self._pauses_ns: list[int] = []
         self.membership = Membership(identity, members, founders, storage)
         node_id, voters = identity.node_id, self.membership.voters
         self.exchange = Exchange(
@@ -573,6 +593,16 @@ class Engine:
             self._turn_due = True
             self._loop.call_in(self.turn)
 
+    def check(self, number: int) -> None:
+        if self._checked < number:
+            self._checked = number
+            self.journal.writer.measure_space()
+            self.journal.store_commit_index(even_if_same=True)
+            self.journal.when_durable(partial(setattr, self.vitals, "synced", number))
+        self.vitals.answered = self.peering.connections.check_links(number)
+        self.vitals.is_space_low = self.journal.is_space_low
+        self.vitals.is_starved = sum(self._turned_ns - each < STARVED_S * NS_PER_S for each in self._pauses_ns) > 1
+
     def _turn_soon(self) -> None:
         """Schedule a turn after the events that are already queued."""
         if not self._turn_due:
@@ -590,6 +620,8 @@ class Engine:
         self._turned_ns += passed_ns
         if passed_ns > self._settings.heartbeat_ms * NS_PER_MS:
             # The process was paused. Read the pending messages before evaluating any timeout.
+            if passed_ns > self._settings.election_timeout_ms_min * NS_PER_MS:
+                self._pauses_ns = [*self._pauses_ns[-1:], self._turned_ns]
             self._election.paused()
             self.transport.connections.extend_timeouts()
             self._loop.call_later(READ_AFTER_PAUSE_S, self.turn)

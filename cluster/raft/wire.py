@@ -52,6 +52,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     """The sender's `Founding.mark`; empty if it joined. None on the connections between main loops."""
     origin: str = ""
     """Which log the sender has (`Origin`); empty when it has applied nothing yet, or does not know."""
+    answers_checks: bool = False
+    """Whether the sender answers an `Alive` that asks. Nodes before version 0.6 do not."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
@@ -157,7 +159,11 @@ class Echo(msgspec.Struct, frozen=True, array_like=True, tag="echo"):
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag="alive"):
-    """Keeps an idle connection open."""
+    """Keeps an idle connection open. One that `asks` is large, and its receiver `answers` with the same number."""
+
+    asks: Natural = 0
+    answers: Natural = 0
+    padding: bytes = b""
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):

@@ -61,6 +61,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot answer clients"
           description: Its page /readyz says why.
+      # A starved node, or a link that loses large packets, passes some checks. The second half finds nodes that are up,
+      # and have no connection to check.
+      - alert: GarbageTruckNodeSick
+        expr: >-
+          max_over_time(garbagetruck_checks_failing[1m]) > 0
+          or garbagetruck_peers_connected < on (job) group_left () count by (job) (garbagetruck_ready == 1) - 1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but its disk, its processor or a link to another node fails"
+          description: >-
+            `garbagetruck status` says what has failed. Stop no other node meanwhile, unless `--safe-to-stop` allows it
+            (docs/operations/node-failures.md).
       # Each node that has just restarted explains one change of leader.
       - alert: GarbageTruckFrequentElections
         expr: >-

@@ -308,9 +308,9 @@ class Journal:
         if raftCommitIndex != self._metadata.commit_index:
             self._metadata = Metadata(self._metadata.term, self._metadata.vote, raftCommitIndex)
 
-    def store_commit_index(self) -> None:
+    def store_commit_index(self, *, even_if_same: bool = False) -> None:
         """Store the commit index now, so that a restart does not undo an applied voter change."""
-        if self._metadata.commit_index != self._stored_commit_index:
+        if even_if_same or self._metadata.commit_index != self._stored_commit_index:
             self._put_metadata(self._metadata)
 
     def onOneSecondTimer(self) -> None:  # noqa: N802  # pysyncobj's name

@@ -133,6 +133,7 @@ class PeerMesh(ConnectionListener):
             wire_format=PEER,
         )
         self._connections = self._peering.connections
+        self.check_links = self._connections.check_links
         self.run = f"{random.getrandbits(128):032x}"
         """This process's random id: see `PeerRuns`."""
         self._runs = PeerRuns()
@@ -152,9 +153,10 @@ class PeerMesh(ConnectionListener):
         handle: Callable[[PeerRequest], Awaitable[PeerResponse]],
         status: Callable[[], NodeStatus],
         places: Callable[[], tuple[WireAddresses, ...]],
+        checked: Callable[[NodeStatus, Iterable[str]], Awaitable[NodeStatus]],
     ) -> None:
         """Set the sources of this node's responses. Call it before `start`."""
-        self._handle, self._status, self._places = handle, status, places
+        self._handle, self._status, self._places, self._checked = handle, status, places, checked
 
     @property
     def connected(self) -> frozenset[str]:
@@ -220,9 +222,9 @@ class PeerMesh(ConnectionListener):
         if (connection := self._connections.get(node_id)) is not None:
             await connection.link.drain()
 
-    async def ask_status(self, node_id: str) -> StatusResponse:
+    async def ask_status(self, node_id: str, check: tuple[str, ...] = ()) -> StatusResponse:
         """Raises `PeerUnreachable`. The caller sets the deadline."""
-        response = await self.request(node_id, self._status_request)
+        response = await self.request(node_id, lambda request_id: self._status_request(request_id, check))
         if not isinstance(response, StatusResponse):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response
@@ -237,9 +239,9 @@ class PeerMesh(ConnectionListener):
     def _note_memory(self, node_id: str, *, low: bool) -> None:
         self.low_on_memory = self.low_on_memory | {node_id} if low else self.low_on_memory - {node_id}
 
-    def _status_request(self, request_id: int = 0) -> StatusRequest:
+    def _status_request(self, request_id: int = 0, check: tuple[str, ...] = ()) -> StatusRequest:
         """Without an id it only announces the alarm, in a message that every version reads."""
-        return StatusRequest(request_id, self.run if request_id else "", self._node_id in self.low_on_memory)
+        return StatusRequest(request_id, self.run if request_id else "", self._node_id in self.low_on_memory, check)
 
     @override
     def on_connected(self, connection: PeerConnection) -> None:
@@ -255,6 +257,8 @@ class PeerMesh(ConnectionListener):
             else:
                 error = Overloaded(f"the leader is serving {len(serving)} requests of this node; nothing was applied")
                 self._connections.send(connection, failure(message.id, error))
+        elif isinstance(message, StatusRequest) and message.check:
+            self._serving[connection].start(self._answer_checked(connection, message), "peer-check")
         elif isinstance(message, StatusRequest):
             assert connection.hello is not None
             self._note_memory(connection.name, low=message.memory_low)
@@ -275,6 +279,10 @@ class PeerMesh(ConnectionListener):
                 waiting.set_exception(PeerUnreachable(f"the connection to {connection.name} ended"))
         if connection in self._serving:
             self._serving.pop(connection).cancel()
+
+    async def _answer_checked(self, connection: PeerConnection, request: StatusRequest) -> None:
+        status = await self._checked(self._status(), request.check)
+        self._connections.send(connection, StatusResponse.of(request.id, status, (), is_second=False))
 
     async def _answer(self, connection: PeerConnection, request: PeerRequest) -> None:
         try:

@@ -158,13 +158,15 @@ WireAddresses = tuple[str, str, str, str, str]
 
 
 class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="how"):
-    """Asks for the receiver's status, which it answers at once from memory."""
+    """Asks for the receiver's status, which it answers at once from memory, unless it has to `check`."""
 
     id: int
     run: str = ""
     """The asking process's random id: see `mesh.PeerRuns`."""
     memory_low: bool = False
     """Whether the asking node's memory alarm is on."""
+    check: tuple[str, ...] = ()
+    """If there are any, the receiver checks itself and its links to these nodes. An old node ignores this."""
 
 
 class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
@@ -203,6 +205,7 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     not_ready: tuple[str, ...] = ()
     spaces: tuple[Space, ...] = ()
     clock_speed: float = 1.0
+    failures: tuple[tuple[str, str], ...] = ()
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

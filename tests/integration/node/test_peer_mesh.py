@@ -127,7 +127,7 @@ async def test_requests_beyond_limit_are_refused() -> None:
 
 async def test_a_node_sends_its_status_to_a_peer() -> None:
     async with meshed() as (leader, _):
-        board = NodeStatusBoard(NODE, lambda: STATUS, Rig().machine, leader.mesh)
+        board = NodeStatusBoard(NODE, lambda: STATUS, Rig().machine, leader.mesh, None)
         assert await board.ask(record("n2", "")) == replace(STATUS, node_id="n2")
         with pytest.raises(PeerUnreachable):
             await board.ask(record("n9", ""))

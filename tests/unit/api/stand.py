@@ -194,12 +194,12 @@ class Peers:
     def own(self) -> NodeStatus:
         return self.statuses["n1"]
 
-    async def ask(self, member: MemberRecord) -> NodeStatus:
+    async def ask(self, member: MemberRecord, *, check: bool = False) -> NodeStatus:
         if member.id in self.unreachable or member.id not in self.statuses:
             raise PeerUnreachable(member.id)
         if member.id in self.silent:
             await asyncio.Event().wait()
-        return self.statuses[member.id]
+        return self.own() if member.id == "n1" else self.statuses[member.id]
 
 
 class Tally:

@@ -73,6 +73,10 @@ def replaced_pod():
     return {f'{name}{{job="prod",instance="new"}}': "_ _ _ 1+0x57" for name in ("up", "garbagetruck_ready")}
 
 
+def of_n0(name, values):
+    return {f'garbagetruck_{name}{{job="prod",instance="n0"}}': values}
+
+
 def carts(leader="n0", **values):
     labels = f'{{job="prod",instance="{leader}",handler="carts"}}'
     return {f"garbagetruck_handler_{name}{labels}": each for name, each in values.items()}
@@ -153,6 +157,13 @@ def calls(code, values="0+50x60", *, reason="", method="Acquire", kind="unary"):
         (nodes(up=2, vanish=True, members="3 2+0x59"), []),
         (nodes(up=0, vanish=True), ["NotScraped"]),
         (nodes(up=0, vanish=True) | nodes(up=3, job="staging"), ["NotScraped"]),
+        (of_n0("checks_failing", "1+0x60"), ["NodeSick"]),
+        (of_n0("checks_failing", "1 0 " * 30), ["NodeSick"]),
+        (of_n0("checks_failing", "0+0x43 2 0"), []),
+        (of_n0("peers_connected", "1+0x60"), ["NodeSick"]),
+        (of_n0("peers_connected", "2+0x60"), []),
+        (of_n0("peers_connected", "1+0x60") | nodes(up=2), ["NodeDown"]),
+        (of_n0("storage_low", "1+0x60"), ["DiskAlmostFull"]),
         (carts(workers="0+0x60", cleanups_without_worker="0+0x60"), []),
         (carts(workers="0+0x60", cleanups_without_worker="5+0x60"), ["WorkerAbsent"]),
         (carts(workers="0+0x40 1+0x20", cleanups_without_worker="5+0x40 0+0x20"), []),

@@ -147,7 +147,7 @@ async def test_first_page_shows_a_shared_root_once(site):
     status_of = site.api.peers.ask
     site.facts = {"spaces": (Space("blobs", "fast", 1 << 30, 4 << 30, trash_entries=1, trash_bytes=2_048),)}
 
-    async def ask(member):
+    async def ask(member, **_):
         return replace(await status_of(member), **site.facts)
 
     site.api.peers.ask, site.api.peers.own = ask, site.status

@@ -88,7 +88,7 @@ class TestHandshake:
         node = stage.node("n2", connected=False)
         link = node.accept()
         link.hear(HELLO)
-        assert link.sent == [replace(HELLO, node_id="n2", disk_id="disk-n2", to="n3")]
+        assert link.sent == [replace(HELLO, node_id="n2", disk_id="disk-n2", to="n3", answers_checks=True)]
         assert link.frame_bytes_max == FRAME_BYTES_MAX
         link.hear(appending(1, 1, 0, [1]))
         assert node.consensus.leader == "n3"
@@ -118,7 +118,7 @@ class TestHandshake:
     def test_a_refusal_ends_the_connection(self, stage: Stage) -> None:
         node = stage.node("n3", connected=False)
         link = node.dial("n1")
-        assert link.sent == [wire.Hello(wire.PROTOCOL, "c", 1, "n3", "disk-n3", "n1", wire.FORMAT)]
+        assert link.sent == [wire.Hello(wire.PROTOCOL, "c", 1, "n3", "disk-n3", "n1", wire.FORMAT, answers_checks=True)]
         link.hear(wire.Refused("another disk than before"))
         assert not link.is_open
         assert node.refusals.counts == {"refused by peer": 1}

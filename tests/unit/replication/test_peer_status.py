@@ -31,6 +31,7 @@ STATUS = NodeStatus(
     not_ready=("n",),
     spaces=(Space("file", "uploads", 1, 2), Space("file", "other", 1, 2, 3, 4, 5, 6, 7, 8, "p")),
     clock_speed=0.5,
+    failures=(("reach", "n2"),),
     access=AccessFacts("observe", "d", "p", (("grant", "method", 1, 2),), (("raft.tls_certificate", 3),), "t"),
 )
 FIRST_RELEASE = msgspec.msgpack.encode(
@@ -60,6 +61,7 @@ def test_the_status_of_the_first_release_is_read() -> None:
         not_ready=(),
         spaces=(),
         clock_speed=1.0,
+        failures=(),
     )
 
 
