@@ -10,11 +10,14 @@ from garbagetruck.chaos.processes.node_proxies import StorageLink, all_but, betw
 
 
 class Partition(Fault):
-    """Blocks some directions between nodes. `shape` computes them from all node ids."""
+    """Blocks some directions between nodes, or only their larger packets. `shape` computes them from all node ids."""
 
-    def __init__(self, name: str, shape: Callable[[Sequence[str]], list[StorageLink]]) -> None:
+    def __init__(
+        self, name: str, shape: Callable[[Sequence[str]], list[StorageLink]], above_bytes: int | None = None
+    ) -> None:
         self.name = name
         self._shape = shape
+        self._above_bytes = above_bytes
         self._ways: list[StorageLink] = []
         self._nodes: tuple[str, ...] = ()
         self._held_bytes = 0
@@ -22,7 +25,7 @@ class Partition(Fault):
     @override
     async def inject(self, cluster: Cluster) -> None:
         self._nodes, self._ways = cluster.ids, self._shape(cluster.ids)
-        self._held_bytes = -(await cluster.network.block(self._ways)).held_bytes
+        self._held_bytes = -(await cluster.network.block(self._ways, self._above_bytes)).held_bytes
 
     @override
     async def heal(self, cluster: Cluster) -> None:
@@ -37,7 +40,7 @@ class Partition(Fault):
     @override
     def cut_off(self) -> tuple[str, ...]:
         """The nodes that have a two-way link to fewer than half of the others."""
-        blocked = set(self._ways)
+        blocked = set() if self._above_bytes else set(self._ways)
         alone = []
         for node in self._nodes:
             reached = [other for other in self._nodes if other == node or not {(node, other), (other, node)} & blocked]

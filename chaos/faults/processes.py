@@ -1,4 +1,4 @@
-"""Process faults: kill, stop, drain, wipe. `heal` restarts killed nodes and resumes stopped ones."""
+"""Process faults: kill, stop, starve, drain, wipe. `heal` restarts killed nodes and resumes stopped ones."""
 
 import asyncio
 import signal
@@ -74,6 +74,31 @@ class Stop(Fault):
     def proof(self) -> str:
         stood = self._seen == self._held == proc.STOPPED
         return f"{self._node_id} was stopped at the beginning and at the end" if stood else ""
+
+
+class Starve(Stop):
+    """The node runs for only a twentieth of each second."""
+
+    def __init__(self, node_id: str) -> None:
+        super().__init__(node_id)
+        self.name = f"{node_id} is starved"
+
+    @override
+    async def inject(self, cluster: Cluster) -> None:
+        await super().inject(cluster)
+        self._throttling = asyncio.create_task(self._throttle(cluster))
+
+    async def _throttle(self, cluster: Cluster) -> None:
+        while True:
+            await asyncio.sleep(0.95)
+            await super().heal(cluster)
+            await asyncio.sleep(0.05)
+            await super().inject(cluster)
+
+    @override
+    async def heal(self, cluster: Cluster) -> None:
+        self._throttling.cancel()
+        cluster.nodes[self._node_id].signal(signal.SIGCONT)
 
 
 class Drain(Fault):

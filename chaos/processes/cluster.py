@@ -325,11 +325,11 @@ class Cluster:
 
     # -- status --------------------------------------------------------------------------------------------------------
 
-    async def status(self, node_id: str) -> cluster_pb2.ClusterStatus | None:
+    async def status(self, node_id: str, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
         """The cluster as one node sees it; None when it does not answer."""
         try:
             answer = await self.nodes[node_id].stubs.cluster.GetStatus(
-                cluster_pb2.GetStatusRequest(), timeout=STATUS_TIMEOUT_S
+                cluster_pb2.GetStatusRequest(), timeout=timeout_s
             )
         except grpc.aio.AioRpcError:
             return None

@@ -1,4 +1,4 @@
-"""A disk that fails on order: `full`, `sync-fails` or `slow SECONDS`.
+"""A disk that fails on order: `full`, `read-only`, `sync-fails`, `hung` or `slow SECONDS`.
 
 Without an order it is the real disk, with the threading rules of `RealDisk`. A full disk refuses only what needs more
 space. A failed sync has synced nothing. Each refused or delayed call is recorded as proof.
@@ -12,7 +12,8 @@ from pathlib import Path
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.raft.disk import REAL_DISK, DiskFile
 
-FULL, SYNC_FAILS, SLOW = "full", "sync-fails", "slow"
+FULL, READ_ONLY, SYNC_FAILS, HUNG, SLOW = "full", "read-only", "sync-fails", "hung", "slow"
+SYNC_ERRORS = {READ_ONLY: errno.EROFS, SYNC_FAILS: errno.EIO}
 
 
 class DiskOrders:
@@ -31,11 +32,15 @@ class DiskOrders:
         return self._orders.words()[:1] == [FULL]
 
     def sync(self, path: Path) -> None:
-        """Called before a sync. May sleep, or raise OSError (EIO)."""
+        """Called before a sync. May sleep, or raise OSError (`SYNC_ERRORS`)."""
         match self._orders.words():
-            case [order] if order == SYNC_FAILS:
-                self._orders.bit(f"{SYNC_FAILS}: {path}")
-                raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+            case [order] if order in SYNC_ERRORS:
+                self._orders.bit(f"{order}: {path}")
+                raise OSError(SYNC_ERRORS[order], os.strerror(SYNC_ERRORS[order]), path)
+            case [order] if order == HUNG:
+                self._orders.bit(f"{HUNG}: {path}")
+                while self._orders.words() == [HUNG]:
+                    time.sleep(0.05)
             case [order, seconds] if order == SLOW:
                 self._orders.bit(f"{SLOW}: {path}")
                 time.sleep(float(seconds))

@@ -74,9 +74,9 @@ class Network:
 
     # -- faults -------------------------------------------------------------------------------------------------
 
-    async def block(self, ways: Iterable[StorageLink]) -> ProxyReply:
-        """Let nothing pass from the first node of each way to the second."""
-        return await self._order("block", ways=[*ways])
+    async def block(self, ways: Iterable[StorageLink], above_bytes: int | None = None) -> ProxyReply:
+        """Let nothing, or no larger packet, pass from the first node of each way to the second."""
+        return await self._order("block", ways=[*ways], above_bytes=above_bytes)
 
     async def unblock(self) -> ProxyReply:
         """Everything passes again, also what was held."""

@@ -45,12 +45,12 @@ class NodeProxies:
 
     # -- faults -------------------------------------------------------------------------------------------------
 
-    def block(self, ways: Iterable[StorageLink]) -> None:
-        """Let nothing pass from the first node of each way to the second."""
+    def block(self, ways: Iterable[StorageLink], above_bytes: int | None = None) -> None:
+        """Let nothing, or no larger packet, pass from the first node of each way to the second."""
         for source, target in ways:
             for kind in ConnectionKind:
-                self._wires[source, target, kind].block(Direction.OUT)
-                self._wires[target, source, kind].block(Direction.BACK)
+                self._wires[source, target, kind].block(Direction.OUT, above_bytes=above_bytes)
+                self._wires[target, source, kind].block(Direction.BACK, above_bytes=above_bytes)
 
     def unblock(self) -> None:
         """Everything passes again, also what was held."""

@@ -30,6 +30,8 @@ class Conditions:
     """The faults and counters of one direction."""
 
     blocked: bool = False
+    packet_bytes_max: int | None = None
+    """More bytes at once are held, with all that follows them, as when TCP sends a lost packet again and again."""
     delay_s: float = 0.0
     held_bytes: int = 0
     """All bytes that ever waited because this direction was blocked."""
@@ -67,14 +69,14 @@ class Wire:
     def blocked(self) -> bool:
         return any(each.blocked for each in self.conditions.values())
 
-    def block(self, *directions: Direction) -> None:
-        for direction in directions:
-            self.conditions[direction].blocked = True
+    def block(self, *directions: Direction, above_bytes: int | None = None) -> None:
+        for each in directions:
+            self.conditions[each].blocked, self.conditions[each].packet_bytes_max = above_bytes is None, above_bytes
 
     def unblock(self) -> None:
         """Let everything pass that was held, in its order; then whatever else had to wait."""
         for conditions in self.conditions.values():
-            conditions.blocked = False
+            conditions.blocked, conditions.packet_bytes_max = False, None
         for pair in list(self._pairs):
             pair.let_go()
 
@@ -251,10 +253,11 @@ class _End(asyncio.Protocol):
         self._pair.settle()
 
     def _arrive(self, data: bytes) -> None:
-        if not self._conditions.blocked and not self._held and self.other.transport is not None:
+        is_lost = self._conditions.blocked or len(data) > (self._conditions.packet_bytes_max or len(data))
+        if not is_lost and not self._held and self.other.transport is not None:
             self._write(data)
             return
-        if self._conditions.blocked:
+        if is_lost:
             self._conditions.held_bytes += len(data)
         self._held.append(data)
         self._held_bytes += len(data)

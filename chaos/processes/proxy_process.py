@@ -36,7 +36,7 @@ def _follow(wires: NodeProxies, order: str, **how: Any) -> dict[str, int]:
     cut = 0
     match order:
         case "block":
-            wires.block(map(tuple, how["ways"]))
+            wires.block(map(tuple, how["ways"]), how["above_bytes"])
         case "unblock":
             wires.unblock()
         case "slow":

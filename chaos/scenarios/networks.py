@@ -2,7 +2,7 @@
 
 import asyncio
 
-from garbagetruck.chaos.faults.network import Cut, Slow, bridged, deaf, isolated, mute, split
+from garbagetruck.chaos.faults.network import Cut, Slow, bridged, isolated, split
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 
@@ -21,16 +21,6 @@ async def flapping(stage: Stage) -> None:
         await asyncio.sleep(stage.random.uniform(0.2, 1.5))
     await stage.cluster.until_healthy(timeout_s=60.0)
     await stage.load(LOAD_S)
-
-
-@scenario("one-way", covers=(15,), times=1, outage_s=6.0)
-async def one_way(stage: Stage) -> None:
-    """The leader cannot receive, then cannot send; then a follower: the other nodes keep serving."""
-    for _ in range(stage.plan.times):
-        for victim in (deaf, mute):
-            for who in (stage.leader, stage.follower):
-                await stage.during(victim(await who()), stage.plan.outage_s)
-                await stage.load(LOAD_S)
 
 
 @scenario("bridge", covers=(15,), times=2, outage_s=8.0, nodes=5)

@@ -129,3 +129,10 @@ def test_i2_failed_fsync_stops_node_without_loss(folder: Path, seed: int) -> Non
     assert report["verdict"] == "passed"
     assert report["faults"] == 2
     assert sum("holds: it ended with 74, and said why" in line for line in report["timeline"]) == 2
+
+
+@pytest.mark.parametrize(("name", "stops"), [("hung-disk", False), ("starved-node", False), ("sick-of-five", True)])
+def test_a_sick_node_is_named_and_safe_means_safe(folder: Path, seed: int, name: str, stops: bool) -> None:
+    report = play(folder, name, "--seed", str(seed))
+    assert report["verdict"] == "passed"
+    assert not stops or any("kill -9" in line for line in report["timeline"])

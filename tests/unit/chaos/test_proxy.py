@@ -94,6 +94,23 @@ async def test_block_holds_only_one_direction() -> None:
         assert await read(other_reader, 6) == b"onetwo"
 
 
+async def test_a_large_packet_holds_up_its_connection() -> None:
+    async with laid() as bench:
+        (_, writer), (other_reader, _) = await bench.pair()
+        bench.wire.block(Direction.OUT, above_bytes=5)
+        writer.write(b"small")
+        assert await read(other_reader, 5) == b"small"
+        writer.write(b"larger")
+        await until_held(bench.wire, Direction.OUT, 6)
+        writer.write(b"!")
+        (_, second_writer), (second_reader, _) = await bench.pair()
+        second_writer.write(b"new")
+        assert await read(second_reader, 3) == b"new"
+        assert bench.wire.conditions[Direction.OUT].passed_bytes == len(b"smallnew")
+        bench.wire.unblock()
+        assert await read(other_reader, 7) == b"larger!"
+
+
 async def test_backpressure_loses_no_data() -> None:
     async with laid() as bench:
         (_, writer), (other_reader, _) = await bench.pair()

@@ -1,0 +1,103 @@
+"""Real nodes that run and fail at their job, in an idle cluster. The chaos scenarios try the same under load."""
+
+import asyncio
+import json
+
+import pytest
+
+from garbagetruck.chaos.processes.cluster import Cluster
+from garbagetruck.chaos.processes.copies import gauge, page
+from garbagetruck.chaos.processes.disk import HUNG, SLOW
+from garbagetruck.chaos.processes.settings import CALM
+from garbagetruck.cluster.node.health import ROUTINE_CHECK_S, STUCK_CHECKS_MAX
+from tests.support.waiting import eventually
+
+FAILING = "garbagetruck_checks_failing"
+
+
+async def until_safe(cluster):
+    async def is_safe():
+        statuses = [await cluster.status(each) for each in cluster.ids]
+        return all(each and each.healthy and each.quorum.safe_to_stop for each in statuses)
+
+    await eventually(is_safe)
+
+
+async def followers(cluster):
+    return sorted({*cluster.ids} - {await cluster.leader()})
+
+
+async def reasons(cluster, node_id):
+    return json.loads(await page(cluster, node_id, "/readyz"))["reasons"]
+
+
+async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
+    async with Cluster(tmp_path, settings=CALM) as cluster:
+        await until_safe(cluster)
+        leader, (one, other) = await cluster.leader(), await followers(cluster)
+
+        cluster.nodes[one].disk.give(HUNG)
+        for status in await asyncio.gather(*map(cluster.status, cluster.ids)):
+            assert (status.healthy, status.quorum.safe_to_stop) == (False, False)
+            assert f"{one} has failed to sync a write to its data disk within 0.5 s" in status.warnings
+        assert cluster.nodes[one].disk.take_back()
+        await until_safe(cluster)
+
+        await cluster.network.block([(one, other)], above_bytes=9_000)
+        status = await cluster.status(leader)
+        assert (status.healthy, status.quorum.safe_to_stop) == (False, False)
+        assert f"{other} has failed to exchange a large message with {one}" in status.warnings
+        assert (await cluster.network.unblock()).held_bytes
+        await until_safe(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path, nodes):
+    async with Cluster(tmp_path, nodes=nodes) as cluster:
+        sick = (await followers(cluster) or cluster.ids)[0]
+        cluster.nodes[sick].disk.give(HUNG)
+        assert await eventually(lambda: reasons(cluster, sick), 10, period_s=0.1) == ["writes to the data disk hang"]
+        assert await gauge(cluster, sick, FAILING) == 1
+        assert not (await cluster.status(sick)).healthy
+        cluster.nodes[sick].disk.take_back()
+
+        async def has_recovered():
+            return not await reasons(cluster, sick) and await gauge(cluster, sick, FAILING) == 0
+
+        await eventually(has_recovered, period_s=0.1)
+
+
+@pytest.mark.long
+async def test_the_metrics_show_a_link_that_loses_large_packets_unasked(tmp_path):
+    async with Cluster(tmp_path, settings=CALM) as cluster:
+        one, other = await followers(cluster)
+        await cluster.network.block([(one, other)], above_bytes=1_500)
+        await eventually(lambda: gauge(cluster, one, FAILING), 10, period_s=0.1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_nodes_stay_ready_while_all_disks_are_slow(tmp_path, nodes):
+    async with Cluster(tmp_path, nodes=nodes, settings=CALM) as cluster:
+        for each in cluster.nodes.values():
+            each.disk.give(f"{SLOW} 1.5")
+        now_s = asyncio.get_running_loop().time
+        until_s = now_s() + 2 * (STUCK_CHECKS_MAX + 1) * ROUTINE_CHECK_S
+        while now_s() < until_s:
+            assert not any([await reasons(cluster, each) for each in cluster.ids])
+            await asyncio.sleep(0.1)
+        assert all([await gauge(cluster, each, FAILING) for each in cluster.ids])
+
+
+@pytest.mark.long
+async def test_syncs_of_100_ms_are_healthy_and_many_calls_share_them(tmp_path):
+    async with Cluster(tmp_path, settings=CALM) as cluster:
+        for each in cluster.nodes.values():
+            each.disk.give(f"{SLOW} 0.1")
+        await until_safe(cluster)
+        before = await cluster.status("n1")
+        statuses = await asyncio.gather(*(cluster.status("n1") for _ in range(100)))
+        assert any(each.quorum.safe_to_stop for each in statuses if each)
+        assert (await cluster.status("n1")).nodes[0].commit_index < before.nodes[0].commit_index + 20
+        assert all(0 < len(each.disk.take_back()) < 100 for each in cluster.nodes.values())
