@@ -119,9 +119,10 @@ class NodeStatusBoard(PeerStatus):
     async def checked(self, status: NodeStatus, nodes: Iterable[str]) -> NodeStatus:
         """Sync a new record, and send a large message on both connections to each of `nodes`. Add what fails."""
         now_s, peers = asyncio.get_running_loop().time, sorted({*nodes} - {self.node_id})
-        number, until_s = int(now_s() / CHECK_STEP_S) + 1, now_s() + CHECK_S_MAX
+        number = int(now_s() / CHECK_STEP_S) + 1
+        await asyncio.sleep(CHECK_STEP_S)  # so all calls that share a number have begun before its check does
+        until_s = now_s() + CHECK_S_MAX
         while True:
-            await asyncio.sleep(CHECK_STEP_S)  # so all calls that share a number have begun before its check does
             vitals, answered = self.log.check(number), self.peers.check_links(number)
             self._synced = vitals.synced
             silent = [each for each in peers if min(vitals.answered.get(each, 0), answered.get(each, 0)) < number]
@@ -130,6 +131,7 @@ class NodeStatusBoard(PeerStatus):
                 failures.append((f"sync a write to its data disk within {CHECK_S_MAX} s", ""))
             if not failures or now_s() >= until_s:
                 break
+            await asyncio.sleep(CHECK_STEP_S)
         if vitals.is_starved:
             failures.append(("keep running: it stands still again and again, as if it lacked processor time", ""))
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)
