@@ -15,6 +15,7 @@ import asyncio
 import itertools
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from random import Random
 
 from typing_extensions import override
@@ -224,7 +225,7 @@ class PeerMesh(ConnectionListener):
 
     async def ask_status(self, node_id: str, check: tuple[str, ...] = ()) -> StatusResponse:
         """Raises `PeerUnreachable`. The caller sets the deadline."""
-        response = await self.request(node_id, lambda request_id: self._status_request(request_id, check))
+        response = await self.request(node_id, partial(self._status_request, check=check))
         if not isinstance(response, StatusResponse):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response
