@@ -35,6 +35,7 @@ VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
 """Prefixes of clients' variables that resemble settings."""
 UNKNOWN_KEYS_SHOWN_MAX = 20
+_PROXIES = ("https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY")
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
@@ -152,6 +153,9 @@ def load_settings(
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
     warnings = (*_warn_of_variables(environment, known), *warn_of(settings))
+    if any(each.kind == "s3" for each in handlers.values()):
+        proxies = filter(environment.get, _PROXIES)
+        warnings += tuple(f"`s3` handlers use no proxy, and ignore {each}" for each in proxies)
     files = tuple(each for each in (file, further) if each is not None)
     followed = () if any(each.exists() and not each.is_file() for each in files) else files
     return LoadedSettings(settings, origins, warnings, followed, partial(load_settings, file, environment, flags))

@@ -17,7 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Place
@@ -122,7 +122,7 @@ class Batches:
         return part.outcomes
 
     async def _probe(self, place: Place, timeout_s: float) -> None:
-        """Test the bucket, if that is due. Raises `StoreError` only if the store asks for fewer requests."""
+        """Test the bucket, if that is due. Raises `StoreError` only if the store puts it off."""
         bucket = self._buckets[place.bucket]
         try:
             async with asyncio.timeout(min(timeout_s, SHARED_WAIT_S)), bucket.probing:
@@ -131,7 +131,7 @@ class Batches:
                     bucket.probe_at_s = math.inf
         except (StoreError, TimeoutError) as error:
             if isinstance(error, StoreError) and error.put_off:
-                raise
+                raise replace(error, may_have_acted=False) from None  # it has named only its own key
             bucket.pause(PAUSE_S)
 
     async def _send(self, name: str, gathered: Sequence[_Part]) -> None:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote_plus, urlencode
+from urllib.request import getproxies
 from xml.etree import ElementTree as ET
 
 import aiohttp
@@ -142,13 +143,24 @@ class StoreConnection:
                 answer = _read_answer(response, await response.read())
         except (aiohttp.ClientError, OSError, ET.ParseError, ValueError, LookupError) as error:
             said = "no HTTP" if isinstance(error, aiohttp.ClientResponseError) else error  # its text may echo a token
-            raise StoreError(one_line(f"{operation}: {base.origin()}: {type(error).__name__}: {said}")) from None
+            where = f"{base.origin()}, ignoring {base.scheme}_proxy" if base.scheme in getproxies() else base.origin()
+            raise StoreError(one_line(f"{operation}: {where}: {type(error).__name__}: {said}")) from None
+        if HTTPStatus.MULTIPLE_CHOICES <= answer.status <= HTTPStatus.BAD_REQUEST:
+            _name_region(answer, self._options.region)
         if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":  # its refusal does not say why
             return answer
         refused = refusal(operation, answer.fields, answer.status, answer.headers)
         if refused.denied and not refused.of_target:
             self._account.is_stale = True
         raise refused
+
+
+def _name_region(answer: Answer, configured: str) -> None:
+    """Replace the message of a refusal that tells where the bucket is. The store's own text leaves that out."""
+    place = answer.headers.get("x-amz-bucket-region") or answer.fields.get("Region") or answer.fields.get("Endpoint")
+    if place and place != configured:
+        remedy = "set `region` and any `endpoint_url` to match, or give the bucket a handler of its own"
+        answer.fields["Message"] = f"the bucket is in {place}, and the handler's region is {configured}; {remedy}"
 
 
 def _read_answer(response: aiohttp.ClientResponse, body: bytes) -> Answer:

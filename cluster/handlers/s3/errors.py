@@ -42,7 +42,9 @@ class StoreError(Exception):
     denied: bool = False
     """The store refused the credentials, or what was asked with them."""
     put_off: bool = False
-    """The store asks for fewer requests, which is no failure."""
+    """The store asks for fewer requests, or is unavailable for now. That is no failure."""
+    may_have_acted: bool = False
+    """With `put_off`: the store has asked for no delay, so it may have broken off in the middle of the request."""
     again_in_s: float | None = None
 
     @override
@@ -78,12 +80,15 @@ def refusal(
     if code in _CHANGED:
         return ChangedError(said, of_target=True)
     again_in_s = retry_after_s(headers or {}, time.time())
+    asks_for_delay = code == "SlowDown" or is_put_off(status, again_in_s)
+    is_unavailable = code == "ServiceUnavailable" or status == HTTPStatus.SERVICE_UNAVAILABLE
     return StoreError(
         said,
         retryable=code not in _FOR_GOOD,
         of_target=operation in _DELETIONS and (code in _PROTECTED or status in _CONFLICTS),
         denied=status == HTTPStatus.FORBIDDEN or code in _DENIED,
-        put_off=code == "SlowDown" or is_put_off(status, again_in_s),
+        put_off=asks_for_delay or is_unavailable,
+        may_have_acted=is_unavailable and not asks_for_delay,
         again_in_s=again_in_s,
     )
 

@@ -74,8 +74,8 @@ class Removal:
         self._stopped = False
         self._errors: list[tuple[str, StoreError]] = []
         """Each with its key."""
-        self._in_doubt: set[ObjectVersion] = set()
-        """Named in a batch that may have deleted them, or may still do so."""
+        self._in_doubt: set[ObjectVersion | Upload] = set()
+        """Named in a request that may have deleted them, or may still do so."""
 
     async def run(self, listing: Contents, *, by_version: bool) -> CleanupResult:
         """Remove what is listed."""
@@ -151,6 +151,8 @@ class Removal:
         if isinstance(outcome, StoreError):
             self._errors.append((thing.key, outcome))
             self._stopped |= outcome.put_off
+            if outcome.may_have_acted:
+                self._in_doubt.add(thing)
         elif outcome:
             self._removed.add(thing)
         else:

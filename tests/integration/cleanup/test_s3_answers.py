@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet, ObservationError, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import Answer, crooked_store
 from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt
@@ -33,7 +33,7 @@ async def send_to_another_region(request: web.Request) -> web.StreamResponse:
 
 
 async def fail(_request: web.Request) -> web.StreamResponse:
-    return web.Response(status=503, text="<Error><Code>ServiceUnavailable</Code><Message>m</Message></Error>")
+    return web.Response(status=500, text="<Error><Code>InternalError</Code><Message>m</Message></Error>")
 
 
 FAILURES = [hang_up, *map(redirect, (301, 302, 303, 307, 308)), send_to_another_region, fail]
@@ -76,6 +76,90 @@ async def test_proxys_page_in_any_encoding_puts_off(encoding):
     store.intercept = lambda request: web.Response(status=429, text=page) if request.method == "DELETE" else None
     async with store.served() as bucket, bucket.handler("none") as handler:
         assert (await attempt(handler)).put_off
+
+
+OUTAGES = {"of the store": lambda: error(503, "ServiceUnavailable"), "of a proxy": lambda: web.Response(status=503)}
+
+
+@pytest.mark.parametrize("outage", OUTAGES.values(), ids=OUTAGES)
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_i13_unavailable_store_puts_a_look_off(method, outage):
+    """The key is missing from the list, which is no proof until the `HEAD` has confirmed it."""
+    store = Amazon()
+    store.intercept = lambda request: outage() if request.method == method else None
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        with pytest.raises(NotYet):
+            await handler.observe(HERE)
+
+
+@pytest.mark.parametrize("outage", OUTAGES.values(), ids=OUTAGES)
+@pytest.mark.parametrize("parameters", [HERE, BELOW], ids=["alone", "in a batch"])
+async def test_i13_deletion_in_an_outage_may_have_happened(parameters, outage):
+    """It uses up no attempt. With `put_off`, an object that it did delete would be called already gone."""
+    store = Batching("tmp/42", "tmp/job/1", "tmp/job/2")
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        store.intercept = lambda request: outage() if request.method in ("DELETE", "POST") else None
+        result = await attempt(handler, parameters)
+        assert (result.verdict, result.put_off, result.untouched) == (Verdict.ACCEPTED, False, False)
+        assert result.removed_bytes is None
+        store.intercept = lambda _request: None
+        assert (await attempt(handler, parameters)).verdict is Verdict.DONE
+
+
+async def test_i13_outage_during_the_probe_deletes_nothing():
+    store = Batching("tmp/job/1", "tmp/job/2")
+    store.intercept = lambda request: error(503, "ServiceUnavailable") if request.method == "POST" else None
+    async with store.served() as bucket, bucket.handler("version") as handler:
+        result = await attempt(handler, BELOW)
+    assert (result.verdict, result.put_off) == (Verdict.ACCEPTED, True)
+
+
+def elsewhere(status, code="", detail="", region=""):
+    text = code and f"<Error><Code>{code}</Code><Message>{'m' * 300}</Message>{detail}</Error>"
+    return lambda _request: web.Response(status=status, text=text, headers={"x-amz-bucket-region": region})
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        elsewhere(301, "PermanentRedirect", region="eu-west-3"),
+        elsewhere(301, region="eu-west-3"),
+        elsewhere(307, "TemporaryRedirect", region="eu-west-3"),
+        elsewhere(400, "AuthorizationHeaderMalformed", "<Region>eu-west-3</Region>"),
+        elsewhere(400, "IllegalLocationConstraintException", region="eu-west-3"),
+        elsewhere(301, "PermanentRedirect", "<Endpoint>bucket.s3.eu-west-3.amazonaws.com</Endpoint>"),
+    ],
+)
+async def test_bucket_of_another_region_is_named(answer):
+    store = Amazon("tmp/42")
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        store.intercept = answer
+        with pytest.raises(ValueError, match=r"eu-west-3.*set `region`"):
+            await handler.probe()
+        with pytest.raises(ObservationError, match=r"eu-west-3.*set `region`"):
+            await handler.observe(HERE)
+
+
+@pytest.mark.parametrize(("status", "region"), [(400, "us-east-1"), (403, "eu-west-3")])
+async def test_other_refusal_blames_no_region(status, region):
+    store = Amazon("tmp/42")
+    async with store.served() as bucket, bucket.handler("none") as handler:
+        store.intercept = elsewhere(status, "ExpiredToken", region=region)
+        with pytest.raises(ObservationError, match="ExpiredToken: mmm"):
+            await handler.observe(HERE)
+
+
+async def test_proxy_variable_is_not_followed(monkeypatch):
+    proxy, store = Amazon(), Amazon("tmp/42")
+    async with proxy.served() as other, store.served() as bucket:
+        monkeypatch.setenv("http_proxy", other.url)
+        monkeypatch.setenv("no_proxy", "")
+        async with bucket.handler("none") as handler:
+            assert (await attempt(handler)).verdict is Verdict.DONE
+    assert proxy.asked == []
+    async with bucket.handler("none") as handler:  # the store has stopped
+        with pytest.raises(ObservationError, match="ignoring http_proxy"):
+            await handler.observe(HERE)
 
 
 async def test_answer_that_is_no_http_is_not_quoted():

@@ -228,7 +228,7 @@ async def test_each_delete_error_maps_to_verdict():
         (error(403, "AccessDenied"), (Verdict.FAILED, True, None)),
         (error(403, "RetentionPolicyNotMet"), (Verdict.FAILED, True, None)),
         (error(403, "InvalidAccessKeyId"), (Verdict.FAILED, False, None)),
-        (error(503, "ServiceUnavailable"), (Verdict.FAILED, False, None)),
+        (error(503, "ServiceUnavailable"), (Verdict.ACCEPTED, False, None)),
         (error(500, "InternalError", hour), (Verdict.FAILED, False, 3600)),
         (error(503, "SlowDown"), (Verdict.ACCEPTED, False, None)),
         (error(503, "ServiceUnavailable", hour), (Verdict.ACCEPTED, False, 3600)),

@@ -293,3 +293,11 @@ def test_secret_may_leave_other_source_empty(tmp_path, source):
     text = MINIMAL + f'[handlers.index]\nkind = "http"\nsigning_secret = {{ {source.format(key)} }}\n'
     handler = load(tmp_path, text, {"KEY": "swordfish"}).settings.handlers["index"]
     assert handler.revealed() == {"signing_secret": "swordfish"}
+
+
+@pytest.mark.parametrize("variable", ["https_proxy", "HTTPS_PROXY", "http_proxy"])
+def test_proxy_that_s3_ignores_is_a_warning(tmp_path, variable):
+    text, environment = f"{MINIMAL}[handlers.s3]", {variable: "http://ann:hush@127.0.0.1:1"}
+    (warning,) = load(tmp_path, text, environment).warnings
+    assert (variable in warning, "hush" in warning) == (True, False)
+    assert load(tmp_path, text, {variable: ""}).warnings == load(tmp_path, MINIMAL, environment).warnings == ()
