@@ -39,9 +39,8 @@ def merged(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any
 
 
 def unit(template: Path, roots: Sequence[str]) -> str:
-    """The node's unit, which may write to these roots. `install` uncovers those in /home and /tmp."""
-    values = {"RequiresMountsFor": _paths([DATA_FOLDER, *roots]), "ReadWritePaths": _paths(f"-{x}" for x in roots)}
-    return _with_values(template, values)
+    """The node's unit, which may write to these roots. `install` adapts it to /home, /tmp and the machine's mounts."""
+    return _with_values(template, {"ReadWritePaths": _paths(f"-{each}" for each in roots)})
 
 
 def _paths(paths: Iterable[str]) -> str:

@@ -169,14 +169,14 @@ def registry_of(
 
 
 def check_handlers(
-    handlers: Mapping[str, HandlerSettings], *, data_dir: Path | None = None, cluster_id: str = ""
+    handlers: Mapping[str, HandlerSettings], *, data_dir: Path | None = None, cluster_id: str = "", look: bool = True
 ) -> tuple[Problem, ...]:
-    """All problems with the handlers' options, then with the valid handlers' surroundings. Changes nothing."""
+    """All problems with the handlers' options, then, with `look`, with their surroundings. Changes nothing."""
     faults: list[HandlerSettingsError] = []
     markers = Markers(data_dir, cluster_id=cluster_id)
     registry = build_registry(handlers.values(), run_blocking=run_directly, markers=markers, faults=faults)
     remedy = "correct it, or the handler's table"
-    around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in registry.check()]
+    around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in (registry.check() if look else ())]
     return (*map(problem_of, faults), *around)
 
 

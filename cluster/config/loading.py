@@ -35,7 +35,6 @@ VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
 """Prefixes of clients' variables that resemble settings."""
 UNKNOWN_KEYS_SHOWN_MAX = 20
-_PROXIES = ("https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY")
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
@@ -152,10 +151,8 @@ def load_settings(
     if problems:
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
-    warnings = (*_warn_of_variables(environment, known), *warn_of(settings))
-    if any(each.kind == "s3" for each in handlers.values()):
-        proxies = filter(environment.get, _PROXIES)
-        warnings += tuple(f"`s3` handlers use no proxy, and ignore {each}" for each in proxies)
+    has_s3 = any(each.kind == "s3" for each in handlers.values())
+    warnings = (*_warn_of_variables(environment, known, has_s3=has_s3), *warn_of(settings))
     files = tuple(each for each in (file, further) if each is not None)
     followed = () if any(each.exists() and not each.is_file() for each in files) else files
     return LoadedSettings(settings, origins, warnings, followed, partial(load_settings, file, environment, flags))
@@ -325,10 +322,12 @@ def _secret_of_file(path: Path, at: str) -> Secret:
         raise InvalidValueError(error.what, error.remedy, at=at) from error
 
 
-def _warn_of_variables(environment: Mapping[str, str], known: Mapping[str, Leaf]) -> Iterator[str]:
+def _warn_of_variables(environment: Mapping[str, str], known: Mapping[str, Leaf], *, has_s3: bool) -> Iterator[str]:
     """A variable that resembles a setting is only a warning, because platforms inject variables of their own."""
     variables = [leaf.variable for leaf in known.values()]
     for variable in sorted(environment):
+        if has_s3 and variable.lower() in ("http_proxy", "https_proxy") and environment[variable]:
+            yield f"the variable {variable} is ignored by `s3` handlers, which connect directly to their store"
         if not variable.startswith(VARIABLE_PREFIX) or variable.startswith(CLIENT_VARIABLES) or variable in variables:
             continue
         near = difflib.get_close_matches(variable, variables, n=1, cutoff=0.85)

@@ -2,12 +2,16 @@
 
 It reads and connects as the node would, and changes nothing. A certificate is tested by a handshake with itself,
 which fails where a peer's or a client's would. Handlers check their own surroundings.
+
+`deploy/systemd/install` runs this module with the path of a new configuration, before it replaces any file.
 """
 
 import asyncio
 import os
 import ssl
+import sys
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Executor
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,7 +20,7 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
 from garbagetruck.cluster.access.spellings import UNMATCHED, Spellings
-from garbagetruck.cluster.backup.storage_setup import check_access, history_warnings
+from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, check_access, history_warnings, open_storage
 from garbagetruck.cluster.cleanup.adapters import check_handlers, configured_stores
 from garbagetruck.cluster.config.checks import Problem, SettingsError, api_tls, postgres_settings, raft_settings
 from garbagetruck.cluster.config.loading import load_settings
@@ -47,7 +51,8 @@ def check_configuration(
         warn(f"Warning: {warning}")
     for silent in _silent_members(settings):
         warn(f"Note: {silent}")
-    problems = list(_check_surroundings(settings))
+    problems = [*_check_files(settings)]
+    problems += () if any(each.key == "storage.password_file" for each in problems) else check_access(settings.storage)
     for warning in () if problems else (*history_warnings(settings.storage), *_grant_warnings(settings)):
         warn(f"Warning: {warning}")
     return [
@@ -56,8 +61,18 @@ def check_configuration(
     ]
 
 
-def _check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
-    """Check the certificates, the grants and the storage of valid settings. Blocks."""
+def check_start(path: Path, environ: Mapping[str, str]) -> list[str]:
+    """What is wrong with a node's own files. It looks at no store and no storage, since a node starts without them."""
+    try:
+        settings = load_settings(path, environ).settings
+        open_storage(settings.storage, settings.cluster.id, Executor(), who="check")
+    except (SettingsError, StorageNotInstalled) as error:
+        return str(error).splitlines()
+    return [*map(str, (*_check_files(settings), *check_handlers(settings.handlers, look=False)))]
+
+
+def _check_files(settings: NodeSettings) -> Iterator[Problem]:
+    """Check the certificates, the grants and the storage's password of valid settings. Blocks."""
     yield from _check_certificate(settings)
     yield from _check_api_certificate(settings)
     yield from check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority)
@@ -67,8 +82,6 @@ def _check_surroundings(settings: NodeSettings) -> Iterator[Problem]:
             postgres_settings(settings.storage).read_password()
         except FileError as error:
             yield Problem("storage.password_file", error.what, error.remedy)
-            return
-    yield from check_access(settings.storage)
 
 
 def check_authorities(of_nodes: Path | None, of_clients: Path | None) -> Iterator[Problem]:
@@ -194,3 +207,7 @@ def _check_certificate(settings: NodeSettings) -> Iterator[Problem]:
             if names is None or not names.speak_for(cluster_id=cluster_id, node_id=node_id):
                 problem = f"{certificate} does not speak for node {node_id} of cluster {cluster_id}"
                 yield Problem(key, problem, f"use one that does: garbagetruck tls init {cluster_id} --node {node_id}")
+
+
+if __name__ == "__main__":
+    sys.exit("\n".join(f"Error: {each}" for each in check_start(Path(sys.argv[1]), os.environ)) or None)

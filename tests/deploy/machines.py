@@ -29,6 +29,7 @@ PACKAGES = "python3-venv,passwd,systemd-sysv,dbus,sudo,openssh-server,postgresql
 DEBIAN = Path(sys.prefix) / "machine.tar"
 HOSTS = {"desk": 100, "db": 101, "app": 102, **{f"n{each}": each for each in range(1, 6)}}
 COMMAND_S_MAX = 300
+ANY_CLEANUP = "sed -i 's/^cleanups.*/cleanups = [\"*\"]/' production/grants.toml"
 CUSTOMIZE = r"""
 useradd --create-home --shell /bin/bash ann
 useradd --create-home bob
