@@ -54,3 +54,12 @@ def test_init_adds_a_machine_to_released_folder(record, tmp_path):
     for host in (*HOSTS, "n4.example.com"):
         assert len(load_settings(folder / host / "node.toml", {}).settings.cluster.members) == 4
         assert (folder / host / "node.key").read_bytes() == (folder / f"tls/{host}.key").read_bytes()
+
+
+def test_released_folder_gets_the_unit_that_waits_for_no_root(record, tmp_path):
+    """`send` begins with this run of `init`."""
+    folder = unpack(record, tmp_path)
+    assert init(folder).stderr == ""
+    for host in HOSTS:
+        unit = (folder / host / "garbagetruck.service").read_text()
+        assert re.findall("(?m)^RequiresMountsFor=(.*)", unit) == ["/var/lib/garbagetruck"]
