@@ -127,7 +127,9 @@ def test_node_follows_late_mounts(site):
         assert process(site) == before
     assert [name for point in POINTS.values() for name in site.path("n1", point).iterdir()] == []
 
-    reboot(site)  # the node still has its mounts started
+    systemctl(site, "stop", "garbagetruck")
+    systemctl(site, "stop")
+    systemctl(site, "start", "garbagetruck")  # which starts the mounts
     until_cleaned(site, lease(site, "last"))
 
 

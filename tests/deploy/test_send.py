@@ -89,8 +89,8 @@ def test_secret_may_come_from_the_unit(site):
     with edited(site, "cluster.toml", 'file = "/etc/garbagetruck/orders.dsn"', 'env = "ORDERS"'):
         assert "ORDERS is not set" in site.refusal(SEND)
         folder.mkdir()
-        (folder / "own.conf").write_text('[Service]\nEnvironment="A=b c" D=*\nEnvironmentFile=/root/orders\n')
-        site.path("n1", "/root/orders").write_text(f"ORDERS={dsn}\n")
+        (folder / "own.conf").write_text('[Service]\nEnvironment="A=b c" D=*\nEnvironmentFile=/etc/default/orders\n')
+        site.path("n1", "/etc/default/orders").write_text(f"ORDERS={dsn}\n")
         site.type("systemctl daemon-reload && systemctl restart garbagetruck", "n1", "root")
         site.type(SEND)
     site.type(f"rm -r /{folder.relative_to(site.path('n1', '/'))} && systemctl daemon-reload", "n1", "root")
