@@ -24,7 +24,10 @@ def is_nfs(device: int) -> bool:
 
 
 def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
-    """Ask the server what a cached name stands for now, and for its size and times."""
+    """Ask the server what a cached name stands for now, and for its size and times.
+
+    Like a rename, it locks the folder on this machine until the server answers. So do not poll with it.
+    """
     with suppress(OSError):  # it always fails, but first the kernel has to know for sure whether the name is taken
         os.link("/proc", name, dst_dir_fd=folder)
 

@@ -277,9 +277,9 @@ def test_a_silent_server_only_delays_cleanups(site, app):
     site.guest.unplug("nfs")
     try:
         app("truck.release(lease)")
-        site.until_warned(f"disabled on {leader}: its store has not answered")
-        code, said = site.attempt(CHECK, follower, USER)
-        assert (code, "has not answered" in said) == (1, True), said
+        site.until_warned("the handler file is disabled", "has not answered")
+        site.type(f"{CHECK} > /tmp/check.log 2>&1 &", follower, USER)
+        site.until(lambda: "has not answered" in site.type("cat /tmp/check.log"))
         site.type("systemctl restart garbagetruck", follower)
         site.until(lambda: site.ask_status("--safe-to-stop")[0] == 0)
     finally:

@@ -103,7 +103,7 @@ class Markers:
 
     def is_marked(self, real: str, folder: int) -> bool:
         """Whether the open `folder` has the marker of the root at the path `real`. Raises `OSError`."""
-        return look(folder, f"{MARKER_PREFIX}{digest_of(real)}".encode()) is not None
+        return look(folder, f"{MARKER_PREFIX}{digest_of(real)}".encode(), refresh=False) is not None
 
     def problem(self, real: str, folder: int) -> str | None:
         """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
@@ -250,16 +250,15 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False, with_
             if found != before:
                 share_kind.cache_clear()  # the kernel gives a new mount the device number of an earlier one
                 problem, owner = _try_root(real, folder, markers, with_trash=with_trash)
-                found = replace(found, warning=mount_warning(real))
             elif closely:
                 os.fstatvfs(folder)
-                problem = problem_with(real) or markers.rival(real)
+                problem = problem_with(real) or _lookup_problem(real, os.fstat(folder).st_dev) or markers.rival(real)
             elif markers.is_marked(real, folder) and owner is not None:
                 return before
             if problem:
                 return RootState(root, problem=problem)
             owner = owner_of_new_files(folder) if owner is None else owner
-            return replace(found, id=markers.keep(real, folder), owner=owner)
+            return replace(found, id=markers.keep(real, folder), owner=owner, warning=mount_warning(real))
     except RootChangedError as error:
         return RootState(root, problem=str(error))
     except OSError as error:

@@ -356,11 +356,11 @@ def step(directory: int, name: bytes, device: int) -> int | None:
     return below
 
 
-def look(directory: int, name: bytes) -> os.stat_result | None:
+def look(directory: int, name: bytes, *, refresh: bool = True) -> os.stat_result | None:
     """Look at a thing in a folder without following it; None when there is none."""
     try:
         status = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        if not is_nfs(status.st_dev):
+        if not (refresh and is_nfs(status.st_dev)):
             return status
         refresh_name(name, directory)
         return os.stat(name, dir_fd=directory, follow_symlinks=False)

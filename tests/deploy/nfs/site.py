@@ -175,9 +175,9 @@ class Site:
     def until_healthy(self):
         self.until(lambda: self.ask_status("--strict")[0] == 0)
 
-    def until_warned(self, words):
-        """The text of `status`, once it has these words."""
-        return self.until(lambda: words in (output := self.ask_status()[2]) and output)
+    def until_warned(self, *phrases):
+        """The text of `status`, once it has all of these."""
+        return self.until(lambda: (said := self.ask_status()[2]) and all(each in said for each in phrases) and said)
 
     def until(self, condition):
         return until(condition, PATIENCE_S, period_s=0.5)
