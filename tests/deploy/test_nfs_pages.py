@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.architecture.checkout import ROOT as CHECKOUT
 from tests.cluster_fixtures.pages import blocks
 from tests.deploy.nfs.guest import booted
 from tests.deploy.nfs.site import ADVISED, NODES, PATIENT_RAFT, ROOT, USER, Site
@@ -29,6 +30,7 @@ def move(site, disk, hosts):
     code, said = site.attempt(blocks(MOVING)[0].commands[0], "n1")
     assert (code != 0, "Permission denied" in said) == (True, True), "the page has to mention root_squash"
     site.export("no_root_squash")
+    site.type(re.search("`(echo 2 .*?)`", (CHECKOUT / MOVING).read_text())[1], "n1")
     site.follow(MOVING, "Copy while everything runs", ["n1"])
     site.follow(MOVING, "Stop the writes", hosts)
     site.follow(MOVING, "Copy the rest", ["n1"])
