@@ -183,8 +183,8 @@ class PeerStatus(Protocol):
         """This node, at this moment."""
         ...
 
-    async def ask(self, member: MemberRecord, *, check: bool = False) -> NodeStatus:
-        """The status of `member`, with the `failures` of a new `check`. Raises `PeerUnreachable`. Has no deadline."""
+    async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
+        """Its status, with the `failures` of a check of up to `check_s`. Raises `PeerUnreachable`. Has no deadline."""
         ...
 
 

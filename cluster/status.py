@@ -11,6 +11,9 @@ from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.model import StoreRecord
 
+REACH = "reach"
+"""Of the `failures`, this one is a link's, and either end may be to blame."""
+
 
 class NodeRole(Enum):
     """What a node is to Raft."""
@@ -113,7 +116,7 @@ class NodeStatus:
     clock_speed: float = 1.0
     """On the leader: cluster time as a share of real time, lately. 1 until that is measured."""
     failures: tuple[tuple[str, str], ...] = ()
-    """From its latest check: (what the node has failed to do, and with which peer if that concerns a link)."""
+    """From its latest check: (what this node or a peer has failed to do, and that peer, if there is one)."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

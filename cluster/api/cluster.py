@@ -24,8 +24,8 @@ from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2
 
-PEER_TIMEOUT_S_MIN, PEER_TIMEOUT_S_MAX = 0.55, 0.75
-"""How long a status waits for the other nodes, by its caller's deadline. Their checks take up to half a second."""
+PEER_TIMEOUT_S = 1.0
+"""How long a status waits for the other nodes, if its caller's deadline allows. Their checks get half of that."""
 PROGRESS_INTERVAL_S = 0.5
 """The interval between progress reports of a verification."""
 MEMBER_ROLES: Mapping[MemberRole, cluster_pb2.MemberRole.ValueType] = {
@@ -218,10 +218,10 @@ async def _ask_all(call: Call, members: tuple[MemberRecord, ...], *, check: bool
 
 async def _ask(call: Call, member: MemberRecord, *, check: bool) -> NodeStatus | None:
     is_own = member.id == call.node.gateway.header().node_id  # a check that was cut short must not count as passed
-    timeout_s = None if is_own else min(max(PEER_TIMEOUT_S_MIN, 0.8 * call.timeout_s), PEER_TIMEOUT_S_MAX)
+    timeout_s = min(0.85 * call.timeout_s, PEER_TIMEOUT_S)
     try:
-        async with asyncio.timeout(timeout_s):
-            status = await call.node.peers.ask(member, check=check)
+        async with asyncio.timeout(None if is_own else timeout_s):
+            status = await call.node.peers.ask(member, check_s=timeout_s / 2 if check else 0.0)
     except (PeerUnreachable, TimeoutError):
         return None
     return status if status.node_id == member.id else None

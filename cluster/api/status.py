@@ -16,7 +16,7 @@ from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.features import held_at, holding_back
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, MemberRecord, Removed
-from garbagetruck.cluster.status import NodeRole, NodeStatus
+from garbagetruck.cluster.status import REACH, NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2
 
 ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
@@ -129,8 +129,10 @@ def _sick(heard: Mapping[str, NodeStatus], leader_id: str) -> Iterator[tuple[str
     A link has two ends. The one with more broken links is blamed, or else one that is silent, or does not lead.
     """
     failures = [(name, what, peer) for name, each in heard.items() for what, peer in each.failures]
-    yield from ((name, f"{name} has failed to {what}") for name, what, peer in failures if not peer)
-    links = {frozenset((name, peer)) for name, _, peer in failures if peer}
+    yield from (
+        (peer or name, f"{peer or name} has failed to {what}") for name, what, peer in failures if what != REACH
+    )
+    links = {frozenset((name, peer)) for name, what, peer in failures if what == REACH}
     while ends := Counter(name for link in links for name in link):
         name = max(ends, key=lambda each: (ends[each], each not in heard, each != leader_id, each))
         peers = sorted(peer for link in links if name in link for peer in link - {name})

@@ -25,7 +25,7 @@ from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.replication.applier import Applier, ApplyListener
 from garbagetruck.cluster.replication.leadership import Leadership, LeadershipObserver
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
-from garbagetruck.cluster.status import NodeStatus
+from garbagetruck.cluster.status import REACH, NodeStatus
 
 HANDLERS_MAX = 100
 """A status that is sent lists at most this many handlers of each kind."""
@@ -110,28 +110,33 @@ class NodeStatusBoard(PeerStatus):
         )
 
     @override
-    async def ask(self, member: MemberRecord, *, check: bool = False) -> NodeStatus:
-        nodes = (self.node_id, *self.peers.connected) if check else ()
+    async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
+        nodes = (self.node_id, *self.peers.connected) if check_s else ()
         if member.id != self.node_id:
-            return (await self.peers.ask_status(member.id, nodes)).status(member.id)
-        return await self.checked(self.own(), nodes) if check else self.own()
+            return (await self.peers.ask_status(member.id, nodes, check_s)).status(member.id)
+        return await self.checked(self.own(), nodes, check_s) if check_s else self.own()
 
-    async def checked(self, status: NodeStatus, nodes: Iterable[str]) -> NodeStatus:
-        """Sync a new record, and send a large message on both connections to each of `nodes`. Add what fails."""
+    async def checked(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
+        """Sync a new record, and exchange a large message at both ports with each of `nodes`. Add what fails."""
         now_s, peers = asyncio.get_running_loop().time, sorted({*nodes} - {self.node_id})
         number = int(now_s() / CHECK_STEP_S) + 1
         await asyncio.sleep(CHECK_STEP_S)  # so all calls that share a number have begun before its check does
-        until_s = now_s() + CHECK_S_MAX
+        until_s = now_s() + (check_s := min(check_s, CHECK_S_MAX))
         while True:
             vitals, answered = self.log.check(number), self.peers.check_links(number)
             self._synced = vitals.synced
             silent = [each for each in peers if min(vitals.answered.get(each, 0), answered.get(each, 0)) < number]
-            failures = [("reach", each) for each in silent]
+            failures = [(REACH, each) for each in silent]
+            failures += (
+                ("store the latest entry", each) for each, at in vitals.matched.items() if at < status.last_index
+            )
             if self._synced < number:
-                failures.append((f"sync a write to its data disk within {CHECK_S_MAX} s", ""))
+                failures.append((f"sync a write to its data disk within {check_s:.2g} s", ""))
             if not failures or now_s() >= until_s:
                 break
             await asyncio.sleep(CHECK_STEP_S)
+        if vitals.is_full:
+            failures.append(("find room or a free inode on its data disk", ""))
         if vitals.is_starved:
             failures.append(("keep running: it stands still again and again, as if it lacked processor time", ""))
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)

@@ -4,7 +4,8 @@
 - `exchange` passes requests and results between the two threads. `membership` changes the voters.
 - `pysyncobj` is the one adapter around that library, and lists its hazards.
 - `transport` checks every message to and from pysyncobj, with the rules in `election` and `voters`.
-- `journal`, `snapshots` and `storage` keep the files. `connections`, `network`, `tls` and `wire` reach the peers.
+- `journal`, `snapshots` and `storage` keep the files. `connections`, `network`, `tls` and `wire` reach the peers,
+  and `probes` tries their links.
 
 A vote is made durable in three steps. `Journal.setCurrentTerm` (`journal/log.py`) queues its record. `Segments.append`
 (`journal/writer.py`) writes and syncs the record. `GuardedTransport.send_when_durable` (`transport.py`) holds the

@@ -5,7 +5,8 @@ one kind of connection. Every refusal is counted and logged (`Refusals`).
 
 Invariants:
 
-- The first frame of either side is a `Hello` of at most `GREETING_BYTES_MAX`. No other frame is accepted before it.
+- The first frame of either side is a `Hello` of at most `GREETING_BYTES_MAX`. No other frame is accepted before it,
+  except that of a probe (`probes.py`), whose link is then only echoed. There are at most `GUESTS_MAX` of those.
 - A peer has at most one connection. A new one ends the former before any of its messages is delivered.
 - When two nodes dial each other at once, the attempt of the lesser id is refused.
 - At most `outgoing_bytes_max` wait for a peer.
@@ -17,7 +18,7 @@ Threads: that of its loop only.
 
 import asyncio
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from random import Random
 from typing import Protocol
 
@@ -27,6 +28,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.network import Link, Network, Refusals, TcpNetwork, stranger_to_evict
+from garbagetruck.cluster.raft.probes import PROBE_BYTES_MAX, Probe
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, is_address_allowed
 from garbagetruck.cluster.raft.storage import Origin
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, explain
@@ -185,7 +187,6 @@ class Admission:
 
 GUESTS_MAX = VOTERS_MAX
 """Further guests are refused: there cannot be more voters than this."""
-LARGER_THAN_JUMBO_FRAME = bytes(10 * 1024)
 
 
 class PeerConnection:
@@ -242,6 +243,7 @@ class Connections:
         self._greeting: dict[Link, PeerConnection] = {}
         self._established: dict[str, PeerConnection] = {}
         self._by_link: dict[Link, PeerConnection] = {}
+        self._echoed: list[Link] = []
         self._met: set[str] = set()
         self._is_closed = False
         self.connected: frozenset[str] = frozenset()
@@ -329,11 +331,11 @@ class Connections:
                 self.send(connection, wire.Alive())
 
     def check_links(self, number: int) -> dict[str, int]:
-        """Send each peer one large message for this check. Returns the latest check that each has answered."""
+        """Ask each peer once for this check. Returns the latest check that each has answered."""
         for each in [*self._established.values()]:
             if each.asked < number:
                 each.asked = number
-                self.send(each, wire.Alive(asks=number, padding=LARGER_THAN_JUMBO_FRAME))
+                self.send(each, wire.Alive(asks=number))
             if each.hello is not None and not each.hello.answers_checks:
                 each.answered = each.asked  # the connection is all that an old node can show
         return {peer_id: each.answered for peer_id, each in self._established.items()}
@@ -348,8 +350,8 @@ class Connections:
     def close(self) -> None:
         """Abort all connections, including those that open later."""
         self._is_closed = True
-        for connection in [*self._by_link.values()]:
-            connection.link.abort()
+        for link in [*self._by_link, *self._echoed]:
+            link.abort()
 
     # -- Links ---------------------------------------------------------------------------------------------------------
 
@@ -368,9 +370,16 @@ class Connections:
 
     def on_message(self, link: Link, message: Frame) -> None:
         connection = self._by_link.get(link)
-        if connection is None:
-            return  # the connection ended while this message was in flight
-        if isinstance(message, wire.Refused):
+        if connection is None:  # unless it is a probe, it has ended while this message was in flight
+            if link in self._echoed and isinstance(message, wire.Alive) and link.waiting_bytes < PROBE_BYTES_MAX:
+                link.send(message)
+        elif connection.peer_id is None and isinstance(message, wire.Alive) and message.asks:
+            self._forget(connection)
+            link.allow(PROBE_BYTES_MAX)
+            self._echoed.append(link)
+            if len(self._echoed) > GUESTS_MAX:
+                self._echoed.pop(0).abort()
+        elif isinstance(message, wire.Refused):
             self._on_refused(connection, message.reason)
         elif connection.hello is None:
             self._on_greeting(connection, message if isinstance(message, Hello) else None)
@@ -395,6 +404,7 @@ class Connections:
         )
 
     def on_lost(self, link: Link) -> None:
+        self._echoed = [each for each in self._echoed if each is not link]
         connection = self._by_link.get(link)
         if connection is not None:
             if connection.hello is None:
@@ -538,6 +548,7 @@ class Peering:
         self._is_listening = False
         self._began_s = 0.0
         self._dialling: dict[RaftMember, asyncio.Task[None]] = {}
+        self._probes: dict[str, Probe] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """Includes cancelled tasks that have not ended yet."""
 
@@ -590,6 +601,20 @@ class Peering:
         """Abort the open connections."""
         self.connections.close()
 
+    def check_links(self, number: int) -> dict[str, int]:
+        """As `Connections.check_links`, but with a probe. The side that has dialled sends it, since that side can."""
+        answered, timeout_ns = self.connections.check_links(number), self._settings.connection_timeout_ms * NS_PER_MS
+        for peer in self._dialling:
+            found = self.connections.get(peer.node_id)
+            if self._network and found and found.link.expected and found.hello and found.hello.answers_checks:
+                probe = self._probes.setdefault(peer.node_id, Probe())
+                if probe.asked < number:
+                    probe.ask(number, self._monotonic_ns(), timeout_ns)
+                    if probe.link is None and (probe.dialling is None or probe.dialling.done()):
+                        probe.dialling = self._start(probe.dial(self._network, peer), f"probe-{peer.node_id}")
+                answered[peer.node_id] = min(found.answered, probe.answered)
+        return answered
+
     def _dial(self, peers: list[RaftMember]) -> None:
         """Dial only these peers from now on. Open connections are not affected."""
         if self._network is None or not self._is_listening:
@@ -597,11 +622,16 @@ class Peering:
         for peer in [*self._dialling]:
             if peer not in peers:
                 self._dialling.pop(peer).cancel()
+                if probe := self._probes.pop(peer.node_id, None):
+                    probe.close()
         for peer in sorted(peers - self._dialling.keys(), key=lambda each: each.node_id):
-            name = f"{self._wire_format.name}-dial-{peer.node_id}"
-            task = self._dialling[peer] = asyncio.create_task(self._keep_dialling(self._network, peer), name=name)
-            task.add_done_callback(self._on_ended)
-            self._tasks.add(task)
+            self._dialling[peer] = self._start(self._keep_dialling(self._network, peer), f"dial-{peer.node_id}")
+
+    def _start(self, work: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name=f"{self._wire_format.name}-{name}")
+        task.add_done_callback(self._on_ended)
+        self._tasks.add(task)
+        return task
 
     async def _keep_dialling(self, network: Network, peer: RaftMember) -> None:
         settings = self._settings

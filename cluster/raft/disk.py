@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Protocol
 
 from garbagetruck.base.files import PRIVATE, sync_folder
+from garbagetruck.base.platforms import IS_LINUX
 
 _NOT_TAKEN = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 
@@ -172,7 +173,8 @@ class RealDisk:
         sync_folder(folder)
 
     def free_bytes(self, folder: Path) -> int:
-        return shutil.disk_usage(folder).free
+        lacks_inodes = IS_LINUX and (found := os.statvfs(folder)).f_files > 0 and found.f_favail == 0
+        return 0 if lacks_inodes else shutil.disk_usage(folder).free
 
 
 class ReadOnlyDisk:

@@ -65,7 +65,10 @@ class Vitals:
 
     synced: int = 0
     answered: Mapping[str, int] = field(default_factory=dict)
+    matched: Mapping[str, int] = field(default_factory=dict)
+    """On the leader: how far each voter that is too old to check itself has made the log durable."""
     is_space_low: bool = False
+    is_full: bool = False
     is_starved: bool = False
     """The thread stood still for an election timeout twice within `STARVED_S`. It may pass a check in between."""
 
@@ -599,8 +602,11 @@ class Engine:
             self.journal.writer.measure_space()
             self.journal.store_commit_index(even_if_same=True)
             self.journal.when_durable(partial(setattr, self.vitals, "synced", number))
-        self.vitals.answered = self.peering.connections.check_links(number)
-        self.vitals.is_space_low = self.journal.is_space_low
+        self.vitals.answered = self.peering.check_links(number)
+        peers = self.vitals.answered.keys() & self.consensus.voters.others if self.consensus.role is Role.LEADER else ()
+        old = (each for each in peers if not self.peering.connections.greeting_of(each).answers_checks)
+        self.vitals.matched = {each: self.consensus.matched_index(each) for each in old}
+        self.vitals.is_space_low, self.vitals.is_full = self.journal.is_space_low, self.journal.writer.free_bytes == 0
         self.vitals.is_starved = sum(self._turned_ns - each < STARVED_S * NS_PER_S for each in self._pauses_ns) > 1
 
     def _turn_soon(self) -> None:

@@ -159,7 +159,7 @@ class Echo(msgspec.Struct, frozen=True, array_like=True, tag="echo"):
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag="alive"):
-    """Keeps an idle connection open. One that `asks` is large, and its receiver `answers` with the same number."""
+    """Keeps an idle connection open. Its receiver `answers` one that `asks`. Only a probe's has `padding`."""
 
     asks: Natural = 0
     answers: Natural = 0

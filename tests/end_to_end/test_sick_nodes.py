@@ -2,14 +2,17 @@
 
 import asyncio
 import json
+import os
+from itertools import permutations
 
 import pytest
 
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.copies import gauge, page
-from garbagetruck.chaos.processes.disk import HUNG, SLOW
+from garbagetruck.chaos.processes.disk import FULL, HUNG, SLOW
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.cluster.node.health import ROUTINE_CHECK_S, STUCK_CHECKS_MAX
+from garbagetruck.cluster.raft.disk import REAL_DISK
 from tests.support.waiting import eventually
 
 FAILING = "garbagetruck_checks_failing"
@@ -51,6 +54,52 @@ async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
         await until_safe(cluster)
 
 
+async def test_i12_the_check_blocks_no_link_that_still_carries_small_messages(tmp_path):
+    async with Cluster(tmp_path, settings=CALM) as cluster:
+        await until_safe(cluster)
+        before = await cluster.status("n1")
+        await cluster.network.block(permutations(cluster.ids, 2), above_bytes=9_000)
+
+        for node_id in cluster.ids:
+            status = await cluster.status(node_id)
+            assert [each for each in status.warnings if "large message" not in each] == []
+            assert (status.quorum.safe_to_stop, status.term) == (False, before.term)
+            assert await reasons(cluster, node_id) == []
+
+        async def commits():
+            return min(each.commit_index for each in (await cluster.status("n1")).nodes) > status.nodes[0].commit_index
+
+        await eventually(commits, 10)
+
+
+@pytest.mark.long
+async def test_a_hasty_caller_is_told_of_a_sick_node(tmp_path):
+    async with Cluster(tmp_path, settings=CALM) as cluster:
+        await until_safe(cluster)
+        sick, _ = await followers(cluster)
+        cluster.nodes[sick].disk.give(HUNG)
+        status = await eventually(lambda: cluster.status(sick, 0.45), 10)
+        assert any(each.startswith(f"{sick} has failed to sync") for each in status.warnings)
+        cluster.nodes[sick].disk.take_back()
+
+
+@pytest.mark.long
+async def test_a_full_disk_is_named_without_the_alarm(tmp_path):
+    async with Cluster(tmp_path, settings=CALM | {"raft": CALM["raft"] | {"free_bytes_alarm": 0}}) as cluster:
+        await until_safe(cluster)
+        sick, _ = await followers(cluster)
+        cluster.nodes[sick].disk.give(FULL)
+        status = await cluster.status(await cluster.leader())
+        assert status.quorum.unsafe_because == f"{sick} has failed to find room or a free inode on its data disk"
+
+
+def test_a_disk_without_inodes_has_no_room(tmp_path, monkeypatch):
+    for total, free, has_room in ((100, 1, True), (100, 0, False), (0, 0, True)):
+        figures = os.statvfs_result((4_096, 4_096, 10, 10, 10, total, free, free, 0, 255))
+        monkeypatch.setattr(os, "statvfs", lambda _, figures=figures: figures)
+        assert bool(REAL_DISK.free_bytes(tmp_path)) == has_room
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path, nodes):
@@ -73,7 +122,11 @@ async def test_the_metrics_show_a_link_that_loses_large_packets_unasked(tmp_path
     async with Cluster(tmp_path, settings=CALM) as cluster:
         one, other = await followers(cluster)
         await cluster.network.block([(one, other)], above_bytes=1_500)
-        await eventually(lambda: gauge(cluster, one, FAILING), 10, period_s=0.1)
+
+        async def shows():
+            return await gauge(cluster, one, FAILING) or await gauge(cluster, other, FAILING)
+
+        await eventually(shows, 10, period_s=0.1)
 
 
 @pytest.mark.long

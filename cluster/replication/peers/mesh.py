@@ -134,7 +134,7 @@ class PeerMesh(ConnectionListener):
             wire_format=PEER,
         )
         self._connections = self._peering.connections
-        self.check_links = self._connections.check_links
+        self.check_links = self._peering.check_links
         self.run = f"{random.getrandbits(128):032x}"
         """This process's random id: see `PeerRuns`."""
         self._runs = PeerRuns()
@@ -154,7 +154,7 @@ class PeerMesh(ConnectionListener):
         handle: Callable[[PeerRequest], Awaitable[PeerResponse]],
         status: Callable[[], NodeStatus],
         places: Callable[[], tuple[WireAddresses, ...]],
-        checked: Callable[[NodeStatus, Iterable[str]], Awaitable[NodeStatus]],
+        checked: Callable[[NodeStatus, Iterable[str], float], Awaitable[NodeStatus]],
     ) -> None:
         """Set the sources of this node's responses. Call it before `start`."""
         self._handle, self._status, self._places, self._checked = handle, status, places, checked
@@ -223,9 +223,9 @@ class PeerMesh(ConnectionListener):
         if (connection := self._connections.get(node_id)) is not None:
             await connection.link.drain()
 
-    async def ask_status(self, node_id: str, check: tuple[str, ...] = ()) -> StatusResponse:
+    async def ask_status(self, node_id: str, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusResponse:
         """Raises `PeerUnreachable`. The caller sets the deadline."""
-        response = await self.request(node_id, partial(self._status_request, check=check))
+        response = await self.request(node_id, partial(self._status_request, check=check, check_s=check_s))
         if not isinstance(response, StatusResponse):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response
@@ -240,9 +240,10 @@ class PeerMesh(ConnectionListener):
     def _note_memory(self, node_id: str, *, low: bool) -> None:
         self.low_on_memory = self.low_on_memory | {node_id} if low else self.low_on_memory - {node_id}
 
-    def _status_request(self, request_id: int = 0, check: tuple[str, ...] = ()) -> StatusRequest:
+    def _status_request(self, request_id: int = 0, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusRequest:
         """Without an id it only announces the alarm, in a message that every version reads."""
-        return StatusRequest(request_id, self.run if request_id else "", self._node_id in self.low_on_memory, check)
+        is_low = self._node_id in self.low_on_memory
+        return StatusRequest(request_id, self.run if request_id else "", is_low, check, check_s)
 
     @override
     def on_connected(self, connection: PeerConnection) -> None:
@@ -282,7 +283,7 @@ class PeerMesh(ConnectionListener):
             self._serving.pop(connection).cancel()
 
     async def _answer_checked(self, connection: PeerConnection, request: StatusRequest) -> None:
-        status = await self._checked(self._status(), request.check)
+        status = await self._checked(self._status(), request.check, request.check_s)
         self._connections.send(connection, StatusResponse.of(request.id, status, (), is_second=False))
 
     async def _answer(self, connection: PeerConnection, request: PeerRequest) -> None:

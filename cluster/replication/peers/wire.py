@@ -167,6 +167,7 @@ class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="how"):
     """Whether the asking node's memory alarm is on."""
     check: tuple[str, ...] = ()
     """If there are any, the receiver checks itself and its links to these nodes. An old node ignores this."""
+    check_s: float = 0.0
 
 
 class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):

@@ -194,7 +194,7 @@ class Peers:
     def own(self) -> NodeStatus:
         return self.statuses["n1"]
 
-    async def ask(self, member: MemberRecord, *, check: bool = False) -> NodeStatus:
+    async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
         if member.id in self.unreachable or member.id not in self.statuses:
             raise PeerUnreachable(member.id)
         if member.id in self.silent:

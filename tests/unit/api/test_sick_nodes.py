@@ -24,6 +24,7 @@ def broken(*peers):
         (3, {}, [], True),
         (3, {"n2": DISK}, ["n2 has failed to sync a write"], False),
         (3, {"n1": DISK}, ["n1 has failed to sync a write"], False),
+        (3, {"n1": {"failures": (("store an entry", "n2"),)}}, ["n2 has failed to store an entry"], False),
         (3, {"n2": broken("n3")}, [f"n3 {LARGE} n2"], False),
         (3, {"n1": broken("n2"), "n2": broken("n1")}, [f"n2 {LARGE} n1"], False),
         (3, {"n2": broken("n1"), "n3": broken("n1")}, [f"n1 {LARGE} n2, n3"], False),
