@@ -111,7 +111,7 @@ class Leasing {
 
   /** Lease a new name in the folder `dir`, and make the thing. Returns its place. */
   async make(block, dir, how) {
-    const location = dir ? (await places.follow(places.asTyped(dir, "dir"))).real : "";
+    const location = dir ? (await places.follow(places.asTyped(dir, "dir"), { refreshes: true })).real : "";
     const key = `${how.isFolder} ${process.geteuid?.()} ${location}`;
     const known = this.#folders.get(key);
     try {
@@ -151,7 +151,7 @@ class Leasing {
   /** Protect `location` and the way to it, or the thing of the block's ticket. Returns the thing's place. */
   async find(block, location) {
     if (block.ticket) return this.#protect(block);
-    const { real, passed } = await places.follow(places.asTyped(location, "path"));
+    const { real, passed } = await places.follow(places.asTyped(location, "path"), { refreshes: true });
     for (const each of passed) {
       const place = await places.placeOf(each);
       if (place.root || places.DRAWN_NAME.test(`${place.path} ${place.mount}`)) await this.#protect(block, place);

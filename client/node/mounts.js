@@ -18,7 +18,8 @@ function mountOfLine(line) {
   const [id, parent, device, folder, point] = fields;
   const [kind, source] = fields.slice(fields.indexOf("-") + 1);
   const isDisk = source.startsWith("/dev/") && kind.split(".")[0] !== "fuse";
-  return { id, parent, device, folder, point, source, isWhole: folder === "/" && (isDisk || LOCAL_KINDS.test(kind)) };
+  const isWhole = folder === "/" && (isDisk || LOCAL_KINDS.test(kind));
+  return { id, parent, device, folder, point, kind, source, isWhole };
 }
 
 const readTable = shared(async () => {
@@ -37,6 +38,12 @@ function mountIn(table, file) {
   let next = above.find((one) => !above.some((other) => isChild(one, other)));
   for (; next; next = above.find((one) => isChild(one, found))) found = next;
   return found;
+}
+
+/** Returns a function that tells whether a folder is on NFS, or nothing if no folder is. */
+async function nfsTest() {
+  const [table, isNfs] = [await readTable(), (mount) => /^nfs4?$/.test(mount?.kind)];
+  return table.some(isNfs) && ((folder) => isNfs(mountIn(table, folder)));
 }
 
 async function isOnSameMount(one, other) {
@@ -66,4 +73,4 @@ async function viewsOf(file) {
   return views;
 }
 
-module.exports = { isOnSameMount, isSameFile, viewsOf };
+module.exports = { isOnSameMount, isSameFile, nfsTest, viewsOf };

@@ -10,7 +10,7 @@ const path = require("node:path");
 const { fileURLToPath } = require("node:url");
 const { invalid } = require("./error");
 const { HOST_FILE, machineOf } = require("./host");
-const { isOnSameMount, isSameFile, viewsOf } = require("./mounts");
+const { isOnSameMount, isSameFile, nfsTest, viewsOf } = require("./mounts");
 const { shared } = require("./sharing");
 const { escaped } = require("./text");
 
@@ -65,10 +65,13 @@ function asTyped(text, field) {
 
 /**
  * `real`: the URL, or the path without links, whose end need not exist. `passed`: what the path needs besides its end,
- * and may be temporary: its links, and the drawn names that `..` leaves.
+ * and may be temporary: its links, and the drawn names that `..` leaves. With `refreshes`, an NFS server is asked about
+ * each name on the way. garbagetruck/base/nfs.py says how.
  */
-async function follow(typed) {
-  const real = typed.startsWith(BUCKET_SCHEME) ? typed : await fs.realpath(typed).catch(() => {});
+async function follow(typed, { refreshes = false } = {}) {
+  if (typed.startsWith(BUCKET_SCHEME)) return { real: typed, passed: [] };
+  const isOnNfs = refreshes && (await nfsTest());
+  const real = isOnNfs ? undefined : await fs.realpath(typed).catch(() => {});
   const passed = [];
   let [at, left] = ["", []];
   const turnTo = (target) => {
@@ -79,6 +82,7 @@ async function follow(typed) {
   for (let links = 0; left.length; ) {
     const name = left.shift();
     const next = path.join(at, name);
+    if (isOnNfs && isOnNfs(at)) await openOnce(at).then(() => fs.link("/proc", next).catch(() => {}));
     const target = links < LINKS_MAX && (await fs.readlink(next).catch(() => {}));
     if (name === ".." && DRAWN_NAME.test(path.basename(at))) passed.push(at);
     if (target) {
@@ -97,7 +101,8 @@ async function realName(typed) {
 
 /** The `place` of `realName`. `named` has its root as the program has typed it, so that a keep is named so. */
 async function placeOfName(typed) {
-  const place = await refreshed(await placeOf(await realName(typed)));
+  await follow(typed, { refreshes: true });
+  const place = await placeOf(await realName(typed));
   const plain = path.resolve(typed);
   const root = place.root && plain.endsWith(`/${place.path}`) && plain.slice(0, -place.path.length - 1);
   return { place, named: root && (await follow(root)).real === place.root ? { ...place, root } : place };
@@ -152,13 +157,10 @@ const readMark = shared(async (name) => {
   }
 });
 
-/** The same place, which an NFS client now sees as the server and the nodes do. garbagetruck/base/nfs.py says how. */
+/** The same place, which an NFS client now sees as the server and the nodes do. */
 async function refreshed(place) {
   const isNfs = place.root && !isInBucket(place) && (await fs.statfs(place.root).catch(() => {}))?.type === NFS;
-  for (const each of isNfs ? upwards(locationOf(place)).reverse() : []) {
-    await fs.link("/proc", each).catch(() => {});
-    await openOnce(each);
-  }
+  if (isNfs) await follow(locationOf(place), { refreshes: true });
   return place;
 }
 

@@ -32,7 +32,6 @@ Location = str | os.PathLike[str]
 MARK_BYTES_MAX = 256
 CREATE_TRIES_MAX = 5
 """A handler with `remove_empty_folders` may remove the parent folder just before a thing is made in it."""
-LINKS_MAX = 40
 PROBE_PREFIX = ".garbagetruck-probe-"
 UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env")
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
@@ -50,7 +49,9 @@ def as_typed(location: object, field: str) -> str:
         text = import_module("urllib.request").url2pathname(text.removeprefix("file://"))
     elif "://" in text or text.startswith("s3:/"):  # `Path` drops the second slash
         raise invalid(field, f"{text!r} is neither a path nor a text that begins with s3://; give one of those")
-    return str((Path(text).expanduser() if text.startswith("~/") else Path(text)).absolute())
+    path = (Path(text).expanduser() if text.startswith("~/") else Path(text)).absolute()
+    nfs.refresh_path(path)  # before any of its links is read
+    return str(path)
 
 
 def resolved(location: object, field: str) -> str:
@@ -83,8 +84,7 @@ def place_of(location: str) -> Place:
 
 def place_of_name(typed: Path) -> Place:
     """Where a rename to this path puts a thing. It replaces a link, and does not follow it."""
-    place = place_of(os.path.realpath(typed) if typed.name == ".." else str(typed.parent.resolve() / typed.name))
-    return refreshed(place)
+    return place_of(os.path.realpath(typed) if typed.name == ".." else str(typed.parent.resolve() / typed.name))
 
 
 def refreshed(place: Place) -> Place:
@@ -137,7 +137,7 @@ def places_on_the_way(typed: str) -> Iterator[Place]:
     if typed.startswith(BUCKET_SCHEME):
         return
     at, left, links = Path(), list(reversed(Path(typed).parts)), 0
-    while left and links < LINKS_MAX:
+    while left and links < nfs.LINKS_MAX:
         passed = at if left[-1] == ".." else at / left[-1]
         if left.pop() == "..":
             at = at.parent

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from garbagetruck.base.roots import LOCK_HELD
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
@@ -40,6 +41,8 @@ class StoreReport:
         if self._has_moved(handler):
             return shlex.join(["handler", "accept", *filter(self._has_moved, next(iter(self._voters.values())))])
         disabled = {voter: dict(self._heard[voter].disabled_handlers) for voter in self._voters}
+        if any(each.get(handler, "").startswith(LOCK_HELD) for each in disabled.values()):
+            return ""
         able = [
             voter for voter, sights in self._voters.items() if sights.get(handler) and handler not in disabled[voter]
         ]

@@ -11,6 +11,9 @@ from pathlib import Path
 from garbagetruck.base import mounts
 from garbagetruck.base.platforms import IS_LINUX
 
+EXPORTS = "/var/lib/nfs/etab"
+LINKS_MAX = 40
+
 
 @cache
 def share_kind(device: int) -> str:
@@ -32,9 +35,27 @@ def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
         os.link("/proc", name, dst_dir_fd=folder)
 
 
-def refresh_path(path: Path) -> None:
-    """Ask the server about each name on the way, also if it was cached as missing."""
-    for each in (*reversed(path.parents), path):
-        refresh_name(each)
-        with suppress(OSError):  # opening a folder shows whether it has changed
-            os.close(os.open(each, os.O_RDONLY | os.O_DIRECTORY))
+def is_exported(real: str) -> bool:
+    """Whether this machine is the NFS server of a folder, as far as this process can see."""
+    return any(Path(real).is_relative_to(point) for point, _ in mounts.rows(EXPORTS, 0))
+
+
+def refresh_path(path: str | Path, *, is_polling: bool = False) -> None:
+    """Ask the server about each name on the way of an absolute path, also behind links and if it was cached as missing.
+
+    `is_polling` only asks whether each folder has changed, which misses a second change within one tick of its clock.
+    """
+    at, left, links = Path("/"), [*reversed(Path(path).parts)], 0
+    with suppress(OSError):
+        while IS_LINUX and left and links < LINKS_MAX:
+            here = Path(os.path.normpath(at / left.pop()))
+            if is_nfs(at.stat().st_dev):
+                with suppress(PermissionError):  # the kernel asks before it refuses
+                    os.close(os.open(at, os.O_RDONLY | os.O_DIRECTORY))
+                if not is_polling:
+                    refresh_name(here)
+            if here.is_symlink():
+                left += reversed(here.readlink().parts)
+                links += 1
+            else:
+                at = here

@@ -7,12 +7,15 @@ Other processes can do only what their own user may, so they are spared most che
 import errno
 import os
 import stat
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from garbagetruck.base.platforms import IS_LINUX
 
+RECALL_S = 0.25
 _NO_LINK_NO_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
@@ -58,7 +61,12 @@ def pinned(real: str | Path) -> Iterator[Path]:
 
 def open_plain(path: str | Path, flags: int, owners: Collection[int] = (), *, dir_fd: int | None = None) -> int:
     """Open a regular file, and no link or pipe. With `owners`, it must belong to one of them, and have one name."""
-    descriptor = os.open(path, flags | _NO_LINK_NO_WAIT, 0o600, dir_fd=dir_fd)
+    opening = partial(os.open, path, flags | _NO_LINK_NO_WAIT, 0o600, dir_fd=dir_fd)
+    try:
+        descriptor = opening()
+    except BlockingIOError:  # this machine's NFS server has lent the file to a client, and now asks for it back
+        time.sleep(RECALL_S)
+        descriptor = opening()
     try:
         _check_plain(descriptor, owners)
     except BaseException:

@@ -165,6 +165,54 @@ def test_a_new_thing_is_made_where_its_lease_says(site, app, other):
         assert (site.on_server(folder), site.on_server(f"{folder}-done")) == ("", "")
 
 
+@pytest.mark.parametrize("language", ["python", "node"])
+def test_i1_a_new_link_is_followed_before_anything_is_leased(site, app, other, language):
+    """One host has cached the folder `out`, and the missing name `latest`. Both then lead into a temporary folder."""
+    links = f"{ROOT}/links-{language}"
+    site.type(
+        f"mkdir -p {links}/out; for second in $(seq 8); do ls {links}/out; test ! -e {links}/latest; sleep 1; done",
+        user=USER,
+    )
+    other(f"""
+        work = stack.enter_context(gt.temp_dir({ROOT!r}))
+        (work / "data").touch()
+        os.rename("{links}/out", "{links}/old")
+        os.symlink(work.path, "{links}/out")
+        os.symlink(work / "data", "{links}/latest")
+    """)
+    if language == "python":
+        said = app(f"""
+            with gt.use("{links}/latest") as used, gt.temp_file({ROOT!r}) as result:
+                try:
+                    result.keep_as("{links}/out/result")
+                except gt.TargetOverlaps as error:
+                    refusal = error.reason
+                said = f"{{used.lease is not None}} {{refusal}}"
+            said
+        """)
+    else:
+        keep = f"gt.tempFile('{ROOT}', (result) => result.keepAs('{links}/out/result')).catch((error) => error.reason)"
+        said = site.node_js(f"gt.use('{links}/latest', async (used) => console.log(!!used.lease, await {keep}))")
+    other("stack.close()")
+    assert said.lower().split() == ["true", "target_overlaps"]
+
+
+def test_i16_a_swapped_link_above_a_root_is_followed_at_once(site):
+    """The longer its folder is unchanged, the longer a client would trust the old link."""
+    site.type("cd /srv/scratch; mkdir -p releases/{1,2}; ln -s 1 releases/current", user=USER)
+    program = site.program("n1")
+    program("""
+        from garbagetruck.cluster.handlers.file.paths import Root
+        from garbagetruck.cluster.handlers.file.roots import Markers, RootState, examine
+        state, markers = RootState(Root("", *["/srv/scratch/releases/current"] * 2)), Markers()
+        for _ in range(80):
+            state = examine(state, markers)
+            __import__("time").sleep(0.1)
+    """)
+    site.type("cd /srv/scratch/releases; ln -s 2 next; mv -T next current", user=USER)
+    assert program("examine(state, markers).root.real") == "/srv/scratch/releases/2"
+
+
 def test_the_trash_is_restored_from_another_host(site, app):
     path = app(f"file = stack.enter_context(gt.temp_file({ROOT!r})); file.path.write_text('again'); file.path")
     app("stack.close()")
@@ -257,7 +305,7 @@ def test_i4_cleanups_go_on_after_a_leader_died_with_the_lock(site, app, root):
         return site.on_server(folder) == ""
 
     site.until(follow_status)
-    assert "close-breaker" not in said
+    assert ("close-breaker" in said, "leader transfer" in said) == (False, False)
 
     site.guest.plug(leader)
     site.type(f"while kill -0 {pid}; do sleep 0.1; done; systemctl start garbagetruck", leader)

@@ -38,6 +38,7 @@ from typing import Any
 from garbagetruck.base.nfs import refresh_name, share_kind
 from garbagetruck.base.platforms import fcntl
 from garbagetruck.base.privileged import open_plain, pinned
+from garbagetruck.base.roots import LOCK_HELD
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChangedError, closing
 
@@ -105,8 +106,8 @@ def require_free(path: str) -> None:
     with contextlib.suppress(OSError), closing(open_plain(path, os.O_RDWR)) as file:
         if not try_lock(file, os.fstat(file).st_dev):
             raise RootChangedError(
-                "a node that is stopped or dead holds a lock; continue it, or end it. NFS 3 keeps the lock until a dead"
-                f" machine boots; if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
+                f"{LOCK_HELD}; continue it, or end it. NFS 3 keeps the lock until a dead machine boots;"
+                f" if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
             )
 
 

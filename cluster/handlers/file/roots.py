@@ -25,7 +25,7 @@ from pathlib import Path
 from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.mounts import MOUNTS, rows
-from garbagetruck.base.nfs import share_kind
+from garbagetruck.base.nfs import refresh_path, share_kind
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -242,6 +242,8 @@ def examine(before: RootState, markers: Markers, *, closely: bool = False, with_
     `closely` reads the id of the same folder again, and asks its file system something that no cache can answer.
     """
     root = before.root
+    if root.configured != root.real:
+        refresh_path(root.configured, is_polling=True)
     try:
         with _opened(root.configured) as (real, folder):
             root = replace(root, real=real)

@@ -33,6 +33,7 @@ from pathlib import Path
 import msgspec
 
 from garbagetruck.base.platforms import IS_LINUX
+from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError, LockHeldError, try_lock
 from garbagetruck.cluster.handlers.file.walk import (
@@ -207,7 +208,7 @@ class Shard:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        with closing(os.open("lock", os.O_RDWR | os.O_CREAT | _FILE_FLAGS, 0o600, dir_fd=self.descriptor)) as lock:
+        with closing(open_plain("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
                 _hand_over(lock, self._owner)
             until_s, opened = time.monotonic() + self._lock_wait_s, os.fstat(lock)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import chain, islice
 
 from garbagetruck.base.in_use import is_local, is_locked
-from garbagetruck.base.nfs import is_nfs
+from garbagetruck.base.nfs import is_exported, is_nfs
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, statuses_within
@@ -20,8 +20,8 @@ from garbagetruck.cluster.handlers.witnesses import Locked
 
 WALK_S_MAX = 2.0
 """A folder that takes longer, or has more entries, is judged by what was seen."""
-NFS_QUIET_FACTOR = 4
-"""A client sends what was written to an open file up to 35 s later, so the usual ten seconds would prove nothing."""
+NFS_DELAY_MS = 35_000
+"""A client may send what was written to an open file only so much later."""
 STILL_WRITTEN = "its holder has died, but something still writes to it"
 
 
@@ -30,7 +30,8 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
     is_near = is_local(place.root.real, device)
     if is_near and (id_file := batch.id_file(id_name)) is not None and is_locked(id_file, place.path):
         raise Locked
-    quiet_ms *= NFS_QUIET_FACTOR if is_nfs(device) else 1
+    if quiet_ms and (is_nfs(device) or is_exported(place.root.real)):
+        quiet_ms += NFS_DELAY_MS
     parent = batch.folders.opened(place.parents) if quiet_ms else None
     if parent is not None and (status := look(parent, place.name)) is not None:
         since_s = (time.time() if is_near else _time_of_store(parent)) - quiet_ms / 1_000

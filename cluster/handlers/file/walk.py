@@ -261,8 +261,8 @@ class Folders:
         self.fresh = not self.has_open(parents)
         if self.fresh:
             self.forget()
-            for top in {self._root.configured, self._root.real} if is_nfs(self._expected[0]) else ():
-                refresh_path(Path(top, *map(os.fsdecode, parents)))
+            if is_nfs(self._expected[0]):
+                refresh_path(Path(self._root.configured, *map(os.fsdecode, parents)))
             self._descriptor = _open_folder(self.root(), self._expected[0], parents)
             self._parents = parents
         return self._descriptor

@@ -134,7 +134,7 @@ def booted(folder):
         KIT.mkdir(exist_ok=True)
         run("sh", "-ec", UNPACK, cwd=KIT)
     run(sys.executable, "-c", COMPILE)
-    (folder / "work").mkdir()
+    (folder / "empty").mkdir()
     disks = {"ubd0": folder / "first", "ubd1": folder / "second"}
     for disk in disks.values():
         run(program("mkfs.ext4"), "-q", disk, "256M")
@@ -145,7 +145,7 @@ def booted(folder):
     command += ["root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro", f"uml_dir={folder}"]
     command += [f"{name}={disk}" for name, disk in disks.items()]
     command += ["con=null", "con0=null,fd:1", f"con1={line}", f"init={HERE}/boot"]
-    command += [f"KIT={KIT}", f"WORK={folder}/work", f"PYTHON={sys.executable}"]
+    command += [f"KIT={KIT}", f"WORK={folder}/empty", f"PYTHON={sys.executable}"]
     with (
         ours,
         theirs,

@@ -3,14 +3,16 @@
 import asyncio
 import fcntl
 import os
+import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from garbagetruck.base import nfs
+from garbagetruck.base import nfs, privileged
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.cleanup.adapters import spaces_of
 from garbagetruck.cluster.handlers.file import handler as handler_module
@@ -70,18 +72,36 @@ async def test_i13_a_file_is_closed_before_it_is_deleted(root, like_nfs, monkeyp
     assert still_open == [0]
 
 
-async def test_i18_buffered_writes_are_waited_for(root, like_nfs):
+@pytest.mark.parametrize("side", ["client", "server"])
+@pytest.mark.parametrize("quiet_ms", [1_000, 10_000])
+async def test_i18_buffered_writes_are_waited_for(root, request, monkeypatch, side, quiet_ms):
+    if side == "client":
+        request.getfixturevalue("like_nfs")
+    else:
+        (root.parent / "etab").write_text(f"{root.parent}\t10.0.0.0/24(rw,sync)\n")
+        monkeypatch.setattr(nfs, "EXPORTS", root.parent / "etab")
     async with file_handler(root) as handler:
         with pytest.raises(NotYet) as waiting:
-            await handler.observe(Doubted({"path": "staging/cover"}, 10_000))
-    assert waiting.value.again_in_s > 35
+            await handler.observe(Doubted({"path": "staging/cover"}, quiet_ms))
+    assert waiting.value.again_in_s > 30
 
 
-def test_refreshing_changes_nothing(root):
-    before = {each: each.stat().st_ctime_ns for each in (root, *root.rglob("*"))}
-    for path in ("staging/cover", "staging/missing", "missing/below", "staging/cover/below"):
+def test_a_file_that_a_client_has_borrowed_is_opened_once_it_is_back(root, monkeypatch):
+    """A delegation is a lease of the kernel."""
+    with (root / "staging/cover").open("rb") as borrower:
+        fcntl.fcntl(borrower, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(borrower, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        monkeypatch.setattr(privileged, "time", SimpleNamespace(sleep=lambda _: borrower.close()))
+        os.close(privileged.open_plain(root / "staging/cover", os.O_RDWR))
+        assert borrower.closed
+
+
+def test_refreshing_changes_nothing(root, like_nfs):
+    (root / "circle").symlink_to("circle/circle")
+    before = {each: each.lstat().st_ctime_ns for each in (root, *root.rglob("*"))}
+    for path in ("staging/cover", "staging/missing", "missing/below", "staging/cover/below", "circle"):
         nfs.refresh_path(root / path)
-    assert {each: each.stat().st_ctime_ns for each in (root, *root.rglob("*"))} == before
+    assert {each: each.lstat().st_ctime_ns for each in (root, *root.rglob("*"))} == before
 
 
 def test_i5_the_fence_meets_the_locks_of_nfs_clients(root):
