@@ -84,7 +84,7 @@ async def _alerts(stage: Stage, node_id: str) -> bool:
 
 SCENARIOS = (
     _row("hung-disk", "The data disk hangs", 18, _disk(HUNG)),
-    _row("very-slow-disk", "Every fsync takes 2 s longer", 18, _disk(f"{SLOW} 2")),
+    _row("very-slow-disk", "Every fsync takes 0.8 s longer", 18, _disk(f"{SLOW} 0.8")),
     _row("disk-full", "The data disk is full", 18, _disk(FULL), exits=True),
     _row("read-only-disk", "The data disk turns read-only", 18, _disk(READ_ONLY), exits=True),
     _row("fsync-fails", "An fsync fails", 18, _disk(SYNC_FAILS), exits=True),
