@@ -143,10 +143,11 @@ def test_a_ticket_finds_a_folder_that_was_cached_as_missing(site, app, other):
 
 
 def test_i17_a_cached_file_that_is_gone_is_not_called_permanent(site, app, other):
-    path = other(f"file = stack.enter_context(gt.temp_file({ROOT!r})); file.path")
-    site.type(f"for second in $(seq 8); do stat {path}; sleep 1; done", user=USER)
+    path = other(f"file = stack.enter_context(gt.temp_file('{ROOT}/cached')); file.path")
+    site.type(f"ls {ROOT}; stat {path}", user=USER)
     other("stack.close()")
     site.until_gone(path)
+    assert app(f"os.path.exists({path!r})"), "the cache is stale"
     assert app(f"try:\n  with gt.use({path!r}): is_gone = False\nexcept gt.Gone:\n  is_gone = True\nis_gone")
 
 
