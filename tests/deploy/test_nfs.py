@@ -119,7 +119,7 @@ def test_i14_nothing_kept_goes_while_folders_are_renamed(site, app, other, root)
             with gt.temp_file("{root}/busy") as second:
                 second.path.write_text("garbage")
             while not truck.resources.get(second.lease.resource).state == "cleaned":
-                __import__("time").sleep(0.05)
+                time.sleep(0.05)
         """)
         assert site.on_server(f"{root}/busy") == "", "the garbage is gone"
     site.until(lambda: not site.status()["resources"])
@@ -208,7 +208,7 @@ def test_i16_a_swapped_link_above_a_root_is_followed_at_once(site):
         state, markers = RootState(Root("", *["/srv/scratch/releases/current"] * 2)), Markers()
         for _ in range(80):
             state = examine(state, markers)
-            __import__("time").sleep(0.1)
+            time.sleep(0.1)
     """)
     site.type("cd /srv/scratch/releases; ln -s 2 next; mv -T next current", user=USER)
     assert program("examine(state, markers).root.real") == "/srv/scratch/releases/2"

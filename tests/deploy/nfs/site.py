@@ -145,9 +145,10 @@ class Site:
                 self.type(command, host)
 
     def program(self, host="app"):
-        """A Python program of the nodes' user, with `gt`, `os`, `Path`, and `stack` for blocks that stay open."""
+        """A Python program of the nodes' user, with `gt`, `os`, `time`, `Path`, and a `stack` for open blocks."""
         run = self.guest.python(host, USER, SHELL)
-        run("import contextlib, os, garbagetruck as gt; from pathlib import Path; stack = contextlib.ExitStack()")
+        run("import contextlib, os, time, garbagetruck as gt; from pathlib import Path")
+        run("stack = contextlib.ExitStack()")
         return run
 
     def node_js(self, source, host="app"):
