@@ -1,8 +1,10 @@
 // Checks what a program passes in. A rule is what is expected, in words, and a function that tests a value.
 "use strict";
 
-const { isGeneratorFunction, isGeneratorObject } = require("node:util").types;
+const { inspect } = require("node:util");
+const { isGeneratorFunction, isGeneratorObject, isMap, isPromise, isSet } = require("node:util").types;
 const { invalid } = require("./error");
+const { emitWarning } = require("./text");
 
 const TEXT = ["a string of valid Unicode", (value) => typeof value === "string" && value.isWellFormed()];
 const FLAG = ["true or false", (value) => typeof value === "boolean"];
@@ -15,6 +17,7 @@ const NO_GENERATOR = "a function that is no generator and returns none, because 
 const UNIT_MS = { w: 604_800_000, d: 86_400_000, h: 3_600_000, m: 60_000, s: 1000, ms: 1 };
 const WITH_UNITS = RegExp(`^${Object.keys(UNIT_MS).map((unit) => `(?:(\\d+(?:\\.\\d+)?)${unit})?`).join("")}$`);
 const CALL = { timeoutMs: DURATION };
+const RESULT_DEPTH_MAX = 2; // promises are looked for in a collection, and in the collections within it
 
 function isRecord(value) {
   return Object.prototype.toString.call(value) === "[object Object]";
@@ -25,15 +28,33 @@ function check(field, value, [expected, isValid]) {
   return value;
 }
 
-/** Returns a function like `body`, which throws if that returns a generator. */
+/** Returns a function like `body`. It refuses a generator, and waits for promises as from `files.map(async …)`. */
 function checkBody(body, rule = FUNCTION) {
   const refuse = () => invalid("body", `must be ${NO_GENERATOR}`);
   if (isGeneratorFunction(check("body", body, rule))) throw refuse();
-  return async (given) => {
+  return async (given, onFailure) => {
     const result = await body(given);
     if (isGeneratorObject(result)) throw refuse();
+    await settled(result, RESULT_DEPTH_MAX, (error) => {
+      emitWarning(`a promise that a block has returned failed: ${error?.message ?? inspect(error)}`);
+      onFailure?.();
+    });
     return result;
   };
+}
+
+/** Undefined if there is nothing to wait for. A subclass's own `then` would take this for the program's look. */
+function settled(value, depth, onFailure) {
+  const within = (each, depthLeft = depth) => settled(each, depthLeft, onFailure);
+  if (isPromise(value)) return Promise.prototype.then.call(value, within, onFailure);
+  const waits = depth ? partsOf(value).map((each) => within(each, depth - 1)).filter(Boolean) : [];
+  return waits.length ? Promise.all(waits) : undefined;
+}
+
+function partsOf(value) {
+  if (Array.isArray(value) || isSet(value) || isMap(value)) return [...value.values()];
+  const isPlain = isRecord(value) && Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null;
+  return isPlain ? Object.values(Object.getOwnPropertyDescriptors(value)).map((each) => each.value) : [];
 }
 
 /** Refuse unknown options: with a misspelt `keepResource`, the resource would be deleted. */

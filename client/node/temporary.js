@@ -9,7 +9,6 @@
 const { randomBytes } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
-const { isPromise } = require("node:util").types;
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
@@ -22,7 +21,7 @@ const SECRET_BYTES = 16;
 const TAKE_BACK_MS = 1000; // how long the end of a block waits to take back a ticket that nobody got
 const TICKET_FORM = /^gtt_[\w-]{40,}$/;
 const ONLY_IN_BLOCK = "works only within the block, while the thing is protected";
-const IF_DONE = "if the job is done anyway, call endTicket";
+const STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call endTicket";
 const STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before handOver";
 const BARE_NUMBER = 'a number counts milliseconds, so write a text such as "1h" or "500ms"';
 const AFFIX = [
@@ -141,14 +140,12 @@ class Block {
   async #runBody(body, signal) {
     this.#isOpen = true;
     this.leasing.blocks.add(this);
-    const [ran] = await Promise.allSettled([body(new Temporary(this))]);
+    const [ran] = await Promise.allSettled([body(new Temporary(this), () => this.#failed.add("result"))]);
     const unseen = [];
     for (const { call, failure } of this.#calls) if ((await failure) && !call.isWatched) unseen.push(await failure);
     this.#isOpen = false;
-    const mayGoOn = Array.isArray(ran.value) && ran.value.some(isPromise); // as from `files.map(async …)`
-    if (this.endsTicket && (this.#failed.size || mayGoOn) && !unseen.length && ran.status === "fulfilled") {
-      const why = mayGoOn ? "its function has returned an array of promises" : "a call of its block has failed";
-      emitWarning(`the ticket of ${locationOf(this.place)} stays open, because ${why}; ${IF_DONE}`);
+    if (this.endsTicket && this.#failed.size && !unseen.length && ran.status === "fulfilled") {
+      emitWarning(`the ticket of ${locationOf(this.place)} ${STAYS_OPEN}`);
       this.endsTicket = false;
     }
     const first = signal?.aborted ? [signal.reason] : ran.status === "rejected" ? [ran.reason] : [];
@@ -175,14 +172,14 @@ class Block {
     const begin = () => (this.#failed.delete(key), work());
     const working = this.#keepingAs?.then(begin) ?? begin();
     const call = Watched.resolve(working.catch((error) => (this.#failed.add(key), Promise.reject(located(error)))));
-    this.#calls.push({ call, failure: call.failure });
+    this.#calls.push({ method: called.name, call, failure: call.failure });
     if (called.name === "keepAs") this.#keepingAs = call.failure;
     return call;
   }
 
-  /** The failures of the calls whose outcome the program has not seen yet. */
-  get unseen() {
-    return this.#calls.filter(({ call }) => !call.isOver || !call.isWatched).map(({ failure }) => failure);
+  /** The calls whose outcome the program has seen. */
+  get seen() {
+    return new Set(this.#calls.filter(({ call }) => call.isOver && call.isWatched));
   }
 
   /** What is written there after a rename may be only a part. */
@@ -284,8 +281,11 @@ class Block {
     });
   }
 
-  async endTicket(unseen) {
-    const failure = (await Promise.all(unseen)).find(Boolean);
+  /** It outlasts the calls whose outcome the program has not seen, also those beside it in one `Promise.all`. */
+  async endTicket(seen) {
+    await null;
+    let failure;
+    for (const each of this.#calls) if (each.method !== "endTicket" && !seen.has(each)) failure ??= await each.failure;
     if (!this.ticket) throw invalid("endTicket", "the block was not entered by a ticket; write `use(ticket, …)`");
     if (failure) throw invalid("endTicket", `the ticket stays open, because a call failed: ${failure.message}`);
     this.#requireCaller("endTicket", "its ticket stays open");
@@ -338,8 +338,8 @@ class Temporary {
   }
 
   endTicket() {
-    const { unseen } = this.#block;
-    return this.#block.call(this.endTicket, () => this.#block.endTicket(unseen));
+    const { seen } = this.#block;
+    return this.#block.call(this.endTicket, () => this.#block.endTicket(seen));
   }
 
   toString() {

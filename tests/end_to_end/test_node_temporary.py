@@ -806,7 +806,7 @@ async def test_i1_take_over_spares_the_ticket_of_unfinished_work(run, cluster):
         await takeOver(given.ticket, (file) => void file.keepAs("/proc/a").catch(() => {}));
         await takeOver(given.ticket, (file) => Promise.allSettled([file.keepAs("/proc/a")]));
         say(await failure(takeOver(given.ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
-        await takeOver(given.ticket, () => [new Promise(() => {})]);
+        await takeOver(given.ticket, () => [Promise.reject(7)]);
         await use(given.ticket, () => {});
         say(warnings);
     """
