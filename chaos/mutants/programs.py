@@ -175,8 +175,8 @@ def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
 @mutant(guard="tickets: failed blocks", breaks="I1", catcher=in_programs("temp", "take_over", "slow", names="a ticket"))
 def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
     """A job fails, and its thing is gone when the queue delivers the ticket again."""
-    leave = Temporary._leave
-    patch.setattr(Temporary, "_leave", lambda self, error: leave(self, None))
+    leave = Temporary._exit
+    patch.setattr(Temporary, "_exit", lambda self, error: leave(self, None))
 
 
 @mutant(guard="tickets: their end", breaks="I4", catcher=in_programs("temp", "take_over", "slow", names=LEFT))
@@ -235,9 +235,9 @@ def a_place_is_derived_twice(patch: Patch) -> None:
     """The client takes a new key from the folder as it was typed, and its cleanup from the node's spelling."""
     begin = New._begin
 
-    async def as_typed(self: New) -> Any:
-        place = await begin(self)
+    async def as_typed(self: New) -> None:
+        await begin(self)
+        place = self._entered_place()
         place.path = str(self._folder).removeprefix(f"{place.root}/") + place.path.partition("/")[2]
-        return place
 
     patch.setattr(New, "_begin", as_typed)

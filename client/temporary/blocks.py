@@ -12,10 +12,9 @@ import asyncio
 import base64
 import os
 import re
-import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -52,10 +51,11 @@ from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
 from garbagetruck.client.temporary import places, results
+from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_loop
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
-from garbagetruck.v1.temporary_pb2 import FindOwnerResponse, Place
+from garbagetruck.v1.temporary_pb2 import Place
 
 T = TypeVar("T")
 
@@ -86,6 +86,17 @@ class Terms:
     labels: Mapping[str, str]
 
 
+@dataclass(slots=True)
+class Held:
+    """A place that a block protects. A permanent one has neither a lease nor a lock."""
+
+    place: Place
+    is_part: bool = False
+    is_kept_part: bool = False
+    block: Block | None = None
+    lock: Lock | None = None
+
+
 class AsyncTemporary(Protocol):
     """How `async with` sees a `Temporary`: its methods are awaited."""
 
@@ -110,26 +121,14 @@ class Temporary(ShortTracebacks, ABC):
 
     _leasing: Leasing
     _session: Session
+    _takes_over = False
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
-        self._borrow = borrow
-        self._terms = terms
-        self._place: Place | None = None
-        self._block: Block | None = None
-        self._blocks_on_the_way: list[Block] = []
-        """Those of the folders with a link that leads to the thing."""
-        self._locks: list[Lock] = []
-        self._ticket = ""
-        self._unawaited: list[str] = []
-        """The methods that were called under `async with`, and have not begun."""
-        self._running: list[str] = []
-        self._failed: dict[tuple[str, str], object] = {}
-        """The failed calls that were not repeated, by method and destination, with the task or thread that saw it."""
-        self._renamed_to: Path | None = None
-        self._may_rename = False
-        """This block has made the thing, and has neither kept it nor handed it over."""
-        self._is_part = self._ends_ticket = self._owes_take_back = False
-        self._is_async = self._is_open = self._is_kept = False
+        self._borrow, self._terms, self._ticket = borrow, terms, ""
+        self._held: list[Held] = []
+        """The thing is last. Before it are the folders with a link that leads to it."""
+        self._calls = Calls()
+        self._is_async = self._is_open = False
 
     @property
     def path(self) -> Path:
@@ -154,7 +153,7 @@ class Temporary(ShortTracebacks, ABC):
         return blocks[-1].lease if (blocks := self._blocks()) else None
 
     def _blocks(self) -> list[Block]:
-        return [*self._blocks_on_the_way, self._block] if self._block else self._blocks_on_the_way
+        return [each.block for each in self._held if each.block]
 
     def __fspath__(self) -> str:
         return str(self.path)
@@ -177,12 +176,24 @@ class Temporary(ShortTracebacks, ABC):
 
     @override
     def __repr__(self) -> str:
-        return f"<Temporary {'that is not entered yet' if self._place is None else self}>"
+        return f"<Temporary {self if self._held else 'that is not entered yet'}>"
 
     def _entered_place(self) -> Place:
-        if self._place is None:
+        if not self._held:
             raise RuntimeError("it has no name before its block begins; write `with garbagetruck.temp_dir() as work:`")
-        return self._place
+        return self._held[-1].place
+
+    @property
+    def _block(self) -> Block | None:
+        return self._held[-1].block
+
+    @property
+    def _is_kept(self) -> bool:
+        return self._held[-1].is_kept_part or bool(self._calls.find(Stage.DONE, "keep"))
+
+    @property
+    def _may_rename(self) -> bool:
+        return isinstance(self, New) and not any(each.method in {"keep", "hand_over"} for each in self._calls)
 
     def _bucket_place(self) -> Place:
         if not places.is_in_bucket(place := self._entered_place()):
@@ -198,11 +209,10 @@ class Temporary(ShortTracebacks, ABC):
         a root. Raises `LeaseLost` if it may have been deleted.
         """
         self._require_thing("keep")
-        if self._is_part and not self._is_kept:
-            with self._noting_failure("keep"):
+        with self._calls.add("keep") as call:
+            if self._held[-1].is_part and not self._is_kept:
                 raise invalid("keep", f"{self} is a part of a leased folder; keep that, or use keep_as")
-        self._may_rename = False
-        return cast("None", self._call("keep", partial(self._keep_and_look, timeout)))
+        return cast("None", self._call(call, partial(self._keep_and_look, timeout)))
 
     async def _keep_and_look(self, timeout: float | None) -> None:
         await self._run(self._keep(timeout))
@@ -222,7 +232,6 @@ class Temporary(ShortTracebacks, ABC):
             except FeatureNotBuilt:  # such a node admits a ticket, or a drawn name, without an owner only if it is kept
                 if not self._ticket and not DRAWN_NAME.search(place.path):
                     raise
-        self._is_kept = True
 
     async def _keep_by_lease(self, lease: Lease, timeout: float | None) -> None:
         if lease.lost.is_set():
@@ -244,9 +253,9 @@ class Temporary(ShortTracebacks, ABC):
         `LeaseLost` if the thing may have been deleted.
         """
         self._require_open("keep_as")
-        with self._noting_failure("keep_as", str(path)):
+        with self._calls.add("keep_as", str(path)) as call:
             typed = self._destination(path, mode)
-        return cast("None", self._call("keep_as", partial(self._keep_as, typed, mode, timeout), str(path)))
+        return cast("None", self._call(call, partial(self._keep_as, call, typed, mode, timeout)))
 
     def _destination(self, path: Location, mode: int | None) -> Path:
         _check_mode(mode)
@@ -254,13 +263,13 @@ class Temporary(ShortTracebacks, ABC):
         if places.is_in_bucket(self._entered_place()) or typed.startswith(BUCKET_SCHEME):
             remedy = "copy it to its key with your own client, or keep() it where it is"
             raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
-        if os.fsdecode(path).endswith(("/", os.sep)) and not self.path.is_dir() and self._renamed_to is None:
+        if os.fsdecode(path).endswith(("/", os.sep)) and not (self.path.is_dir() or self._calls.renamed_to):
             raise invalid("path", f"{typed}/ names a folder; give the name of the file, too")
         return Path(typed)
 
-    async def _keep_as(self, typed: Path, mode: int | None, timeout: float | None) -> None:
+    async def _keep_as(self, call: Call, typed: Path, mode: int | None, timeout: float | None) -> None:
         destination = places.place_of_name(typed)
-        if self._renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
+        if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return
         self._require_thing("keep_as")
         self._require_lease("keep_as")
@@ -276,7 +285,7 @@ class Temporary(ShortTracebacks, ABC):
             require_lease=partial(self._require_lease, "keep_as"),
             temp_file=partial(self._temp_file, timeout=timeout),
             on_disk=self._on_disk,
-            note_rename=partial(setattr, self, "_renamed_to", places.path_of(destination)),
+            note_rename=partial(setattr, call, "renamed_to", places.path_of(destination)),
         ).run()
 
     async def _is_alone(self, timeout: float | None) -> bool:
@@ -317,10 +326,9 @@ class Temporary(ShortTracebacks, ABC):
         or is cancelled, the ticket that it may have made is ended, so just call it again.
         """
         self._require_thing("hand_over")
-        self._may_rename = False
-        with self._noting_failure("hand_over"):
+        with self._calls.add("hand_over") as call:
             ttl_ms = milliseconds(ttl, "ttl")
-        return cast("str", self._call("hand_over", partial(self._hand_over, ttl_ms, timeout)))
+        return cast("str", self._call(call, partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
         if not places.is_in_bucket(self._entered_place()) and (writing := results.descriptors_writing(self.path)):
@@ -336,7 +344,6 @@ class Temporary(ShortTracebacks, ABC):
             raise
         except BaseException:
             if self._block is not None:  # the ticket of a permanent thing may just expire
-                self._owes_take_back = True
                 self._session.owe(partial(self._leasing.take_back, asked))
             raise
 
@@ -361,18 +368,20 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open("end_ticket")
         if not self._ticket:
             raise invalid("end_ticket", f"{self} was not entered by a ticket; write `with garbagetruck.use(ticket)`")
-        return cast("None", self._call("end_ticket", self._end_ticket_now))
+        return cast("None", self._call(self._calls.add("end_ticket"), self._end_ticket_now))
 
     async def _end_ticket_now(self) -> None:
         if not self._is_open:  # the end of the block has decided
             return
         self._require_lease("end_ticket")
-        self._require_awaited()
-        if method := self._unsettled(_caller()):
+        if problem := self._not_awaited():
+            raise RuntimeError(problem)
+        if method := self._calls.unsettled():
             raise RuntimeError(
                 f"the ticket stays open, because {method}() is under way or has failed; wait for it first"
             )
-        self._ends_ticket = False
+        if self._calls.find(Stage.CALLED, "keep"):
+            await self._keep_and_look(None)
         await self._run(self._end_ticket())
 
     async def _end_ticket(self) -> None:
@@ -397,8 +406,8 @@ class Temporary(ShortTracebacks, ABC):
 
     def _require_thing(self, method: str) -> None:
         self._require_open(method)
-        if self._renamed_to is not None:  # what is written there now may be only a part
-            remedy = f"make a new one, or write `with garbagetruck.use({str(self._renamed_to)!r})`"
+        if renamed_to := self._calls.renamed_to:  # what is written there now may be only a part
+            remedy = f"make a new one, or write `with garbagetruck.use({str(renamed_to)!r})`"
             raise invalid(method, f"keep_as has renamed {self}, and it never expires; {remedy}")
 
     def _require_lease(self, method: str) -> None:
@@ -406,42 +415,23 @@ class Temporary(ShortTracebacks, ABC):
         if self._block is not None and self._block.lease.lost.is_set():
             raise self._block.lease.loss()
 
-    def _require_awaited(self) -> None:
-        for method in {"hand_over", "keep_as"}.intersection(self._unawaited):
-            raise RuntimeError(f"{method}() was not awaited, so nothing protects {self}; write `await` before it")
+    def _not_awaited(self) -> str:
+        method = self._calls.find(Stage.CALLED, "hand_over", "keep_as")
+        return method and f"{method}() was not awaited, so nothing protects {self}; write `await` before it"
 
     def _is_awaited(self) -> bool:
         """Under `async with` the methods are awaited, except on a thread without a loop."""
-        return self._is_async and _has_loop()
+        return self._is_async and has_loop()
 
-    def _unsettled(self, caller: object) -> str:
-        """A method that the ticket has to outlast: it is under way, or has failed where this caller may not see it."""
-        unseen = (method for (method, _), seen_by in self._failed.copy().items() if seen_by is not caller)
-        return next((each for each in (*self._running, *unseen) if each != "end_ticket"), "")
+    def _call(self, call: Call, steps: Callable[[], Coroutine[Any, Any, T]]) -> T | Awaitable[T]:
+        async def run() -> T:
+            with call:
+                call.stage = Stage.RUNNING
+                result = await steps()
+                call.stage = Stage.DONE
+                return result
 
-    @contextmanager
-    def _noting_failure(self, method: str, destination: str = "") -> Iterator[None]:
-        try:
-            yield
-        except BaseException:
-            self._failed[method, destination] = _caller()
-            raise
-
-    def _call(
-        self, method: str, steps: Callable[[], Coroutine[Any, Any, T]], destination: str = ""
-    ) -> T | Awaitable[T]:
-        async def call() -> T:
-            self._unawaited.remove(method)
-            self._running.append(method)
-            self._failed.pop((method, destination), None)
-            try:
-                with self._noting_failure(method, destination):
-                    return await steps()
-            finally:
-                self._running.remove(method)
-
-        self._unawaited.append(method)
-        return call() if self._is_awaited() else _finish(call())
+        return run() if self._is_awaited() else _finish(run())
 
     async def _run(self, work: Awaitable[T]) -> T:
         """Do something on the client's thread."""
@@ -480,18 +470,20 @@ class Temporary(ShortTracebacks, ABC):
         self._leasing, self._is_async = self._borrow(self), is_async
         self._leasing.blocks.add(self)
         try:
-            self._place, self._is_open = await self._begin(), True
+            await self._begin()
+            self._is_open = True
         except BaseException as error:
             self._unlock(error)
             for block in self._blocks():
                 block.abandon()
+            self._held.clear()
             self._leasing.blocks.discard(self)
             raise
 
     def _unlock(self, error: BaseException | None) -> None:
         """Call it before the release, so that the cleanup does not meet the lock."""
-        while self._locks:
-            self._locks.pop().release(is_exit=isinstance(error, SystemExit))
+        for lock in (each.lock for each in self._held if each.lock):
+            lock.release(is_exit=isinstance(error, SystemExit))
 
     def _lies_in_open_block(self, location: str) -> bool:
         """Whether another block of this client relies on a lease of this thing, or of a folder above it."""
@@ -499,54 +491,70 @@ class Temporary(ShortTracebacks, ABC):
         return any(f"{location}/".startswith(f"{str(each).removesuffix('/')}/") for each in leased)
 
     @abstractmethod
-    async def _begin(self) -> Place:
-        """Protect the thing, and return where it is."""
+    async def _begin(self) -> None:
+        """Protect the thing, and note that in `_held`."""
 
-    async def _acquire(self, resource: str, **fields: Any) -> None:
+    async def _acquire(self, held: Held, resource: str, **fields: Any) -> None:
         def note(session: Session, block: Block) -> None:
-            self._session, self._block = session, block
+            self._session, held.block = session, block
 
         asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._terms.labels, **fields)
         await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), note))
+        held.lock = places.lock(held.place, is_part=held.is_part)
 
     async def _exit(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
         self._unlock(error)
         connection = self._leasing.caller.connection
-        if self._ends_ticket and self._failed and error is None:
-            logger.warning("the ticket of %s %s", self, STAYS_OPEN)
-            self._ends_ticket = False
-        self._ends_ticket = (self._ends_ticket or "end_ticket" in self._unawaited) and not self._unsettled(_caller())
-        may_look = was_open and not self._is_part and may_wait()  # a disk that hangs must not stop the heartbeats
-        if may_look and self._block is not None and places.is_name_gone(self._entered_place()):
-            self._block.note_moved_away()
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
             if was_open:
                 await _leave_all(self._blocks(), error)  # it sends nothing, and reports the loss
-        elif not self._is_async:
-            connection.leave_blocking(self._leave, error)
-        elif not await connection.sends_exit(self._leave, error):
-            await connection.run(self._leave(error))
+            return
+        thing = self._held[-1]
+        may_look = not thing.is_part and may_wait()  # a disk that hangs must not stop the heartbeats
+        if may_look and thing.block and places.is_name_gone(thing.place):
+            thing.block.note_moved_away()
+        # The calls are judged now, because one in another task goes on while the block is left.
+        leave = partial(
+            self._leave,
+            keeps=bool(self._calls.find(Stage.CALLED | Stage.RUNNING, "keep")),
+            problem=self._not_awaited() or self._not_finished(),
+            ends_ticket=error is None and self._ends_ticket(),
+        )
+        if not self._is_async:
+            connection.leave_blocking(leave, error)
+        elif not await connection.sends_exit(leave, error):
+            await connection.run(leave(error))
 
-    async def _leave(self, error: BaseException | None) -> None:
+    def _not_finished(self) -> str:
+        method = self._calls.find(Stage.RUNNING, "keep_as")
+        return method and f"keep_as() has not finished, so nothing protects {self}; await it in the block"
+
+    def _ends_ticket(self) -> bool:
+        is_due = self._takes_over and not self._calls.find(Stage.DONE, "end_ticket")
+        if is_due and self._calls.find(Stage.FAILED):
+            logger.warning("the ticket of %s %s", self, STAYS_OPEN)
+            is_due = False
+        is_asked = self._calls.find(Stage.CALLED, "end_ticket")
+        return bool(is_due or is_asked) and not self._calls.unsettled()
+
+    async def _leave(self, error: BaseException | None, *, keeps: bool, problem: str, ends_ticket: bool) -> None:
         try:
-            if "keep" in self._unawaited:
+            if keeps:
                 await self._keep(None)
-            if error is None:
-                self._require_awaited()
-                if "keep_as" in self._running:
-                    raise RuntimeError(f"keep_as() has not finished, so nothing protects {self}; await it in the block")
-                if self._ends_ticket and not (self.lease and self.lease.lost.is_set()):
-                    await self._end_ticket()
-            if self._owes_take_back:  # the program may end before the next heartbeat
-                with suppress(GarbageTruckError):
+            if problem and error is None:
+                raise RuntimeError(problem)
+            if ends_ticket and not (self.lease and self.lease.lost.is_set()):
+                await self._end_ticket()
+            if self._block and self._calls.find(Stage.FAILED | Stage.REPEATED, "hand_over"):
+                with suppress(GarbageTruckError):  # the program may end before a heartbeat takes that ticket back
                     await self._session.beat_now(TAKE_BACK_S)
         finally:
             try:
                 await _leave_all(self._blocks(), error)
             except LeaseLost:
-                if self._renamed_to is None:
+                if not self._calls.renamed_to:
                     raise
             finally:
                 self._leasing.blocks.discard(self)
@@ -578,15 +586,16 @@ class New(Temporary):
         _check_mode(mode)
         self._folder = (os.environ.get("GARBAGETRUCK_DIR") or None) if folder is None else folder
         self._affixes = (_affix("prefix", prefix), _affix("suffix", suffix))
-        self._mode, self._is_folder, self._may_rename = mode, is_folder, True
+        self._mode, self._is_folder = mode, is_folder
 
     @override
-    async def _begin(self) -> Place:
+    async def _begin(self) -> None:
         location = "" if self._folder is None else places.resolved(self._folder, "dir")
         key = (location, self._is_folder, hasattr(os, "geteuid") and os.geteuid())
         if (known := self._leasing.folders.get(key)) is not None and not places.sight_problem(known.found.place):
             with suppress(InvalidArgument, PermissionDenied, TargetOverlaps):  # a new answer may differ, or say why
-                return await self._make(known)
+                await self._make(known)
+                return
         self._leasing.folders.pop(key, None)
         asked = places.place_of(location) if location else None
         closed = partial(
@@ -604,11 +613,10 @@ class New(Temporary):
             )
         if problem := places.cluster_problem(found.place, found.header.cluster_id):
             raise invalid("dir", problem)
-        made = await self._make(folder := Folder(found, places.owner_of_new_files(found)))
+        await self._make(folder := Folder(found, places.owner_of_new_files(found)))
         self._leasing.remember(key, folder)
-        return made
 
-    async def _make(self, folder: Folder) -> Place:
+    async def _make(self, folder: Folder) -> None:
         found, access = folder.found, self._leasing.caller.connection.access
         if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner, access=access):
             raise invalid("dir", problem)
@@ -618,13 +626,11 @@ class New(Temporary):
         place.CopyFrom(found.place)
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
         cleanup = Cleanup(found.cleanup.handler, **parameters)
-        await self._acquire(
-            found.resource_prefix + name, cleanup=cleanup, root=places.seen_root(place), ticket=self._ticket, drawn=True
-        )
-        self._locks.append(places.lock(place))
+        self._held[:] = [held := Held(place)]
+        fields = {"cleanup": cleanup, "root": places.seen_root(place), "ticket": self._ticket}
+        await self._acquire(held, found.resource_prefix + name, drawn=True, **fields)
         if not places.is_in_bucket(place):
             places.create(places.path_of(places.refreshed(place)), self._mode, is_folder=self._is_folder)
-        return place
 
 
 class Existing(Temporary):
@@ -634,7 +640,7 @@ class Existing(Temporary):
         self, borrow: Callable[[Temporary], Leasing], terms: Terms, named: object, *, takes_over: bool
     ) -> None:
         super().__init__(borrow, terms)
-        self._location, self._ends_ticket = str(named) if isinstance(named, Temporary) else named, takes_over
+        self._location, self._takes_over = str(named) if isinstance(named, Temporary) else named, takes_over
         text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
         text = str(text) if isinstance(text, Path) and not takes_over else text
         if isinstance(text, str) and (takes_over or _is_ticket(text)):
@@ -643,21 +649,20 @@ class Existing(Temporary):
             raise invalid("ticket", f"is {named!r}; give the text that hand_over returned")
 
     @override
-    async def _begin(self) -> Place:
-        if self._ticket:
-            return (await self._protect(None)).place
-        for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
-            await self._protect(passed)
-            self._blocks_on_the_way, self._block = self._blocks(), None
-        return (await self._protect(places.place_of(places.resolved(self._location, "path")))).place
+    async def _begin(self) -> None:
+        if not self._ticket:
+            for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
+                await self._protect(passed)
+        await self._protect(None if self._ticket else places.place_of(places.resolved(self._location, "path")))
 
-    async def _protect(self, asked: Place | None) -> FindOwnerResponse:
+    async def _protect(self, asked: Place | None) -> None:
         """Lease the owner of a place, or of the ticket's thing, if it has one."""
+        passed = len(self._held)
         for looks_left in reversed(range(LOOK_UPS_MAX)):
             was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
             found = await self._run(self._leasing.find_owner(asked, self._ticket))
-            self._is_part, self._block, location = found.is_part, None, places.location_of(found.place)
-            self._is_kept = found.is_kept and found.is_part
+            self._held[passed:] = [held := Held(found.place, found.is_part, found.is_kept and found.is_part)]
+            location = places.location_of(found.place)
             if problem := places.sight_problem(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
@@ -670,14 +675,13 @@ class Existing(Temporary):
                 raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
                 if found.resource:
-                    await self._acquire(found.resource, existing=True, generation=found.generation, ticket=self._ticket)
-                    self._locks.append(places.lock(found.place, is_part=found.is_part))
+                    fields = {"generation": found.generation, "ticket": self._ticket}
+                    await self._acquire(held, found.resource, existing=True, **fields)
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
                 if found.doubt:
                     self._leasing.warn_once(found.doubt, f"`use` protects nothing at {location}: {found.doubt}")
-                return found
-        raise AssertionError("the last attempt always raises or returns")
+                return
 
 
 def _is_ticket(text: str) -> bool:
@@ -702,18 +706,6 @@ def _check_mode(mode: object) -> None:
         raise invalid("mode", f"is {mode!r}; give permissions such as 0o640, and open the file yourself")
     if mode > results.PERMISSIONS and mode & 0o600 != 0o600 and re.fullmatch(r"[0-7]+", str(mode)):  # noqa: PLR2004
         raise invalid("mode", f"is {mode}, which means {mode:#o}; write 0o{mode}")
-
-
-def _caller() -> object:
-    return asyncio.current_task() if _has_loop() else threading.current_thread()
-
-
-def _has_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _finish(steps: Coroutine[Any, Any, T]) -> T:

@@ -1,8 +1,4 @@
-"""`temp_dir`, `temp_file`, `use` and `take_over`: leases for programs that know only paths and URLs.
-
-The nodes decide what to lease (`leasing`). `places` looks at this machine's folders, and `blocks` puts both together.
-`keep_as` has the steps of that method, and `results` its work on the disk.
-"""
+"""The four functions that give a block, with what a program has to know of them."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
