@@ -232,7 +232,15 @@ class Block {
   }
 
   async keepAs(path, options) {
-    await keepAs(this, check("path", textOf(path), LOCATION), checkOptions(options, { ...CALL, mode: MODE }));
+    const given = [check("path", textOf(path), LOCATION), checkOptions(options, { ...CALL, mode: MODE })];
+    await this.#confirmLease(options?.timeoutMs);
+    await keepAs(this, ...given);
+  }
+
+  /** Ask the cluster about a lease in doubt. */
+  async #confirmLease(timeoutMs) {
+    const late = () => (timeoutMs === undefined ? [] : [sleep(timeoutMs, 0, UNREF)]);
+    if (this.lease?.inDoubt) await Promise.race([beatNow(this.lease), ...late()]).catch(() => {});
   }
 
   /** Whether the block's lease is the only claim on the thing. */
@@ -288,10 +296,11 @@ class Block {
     for (const each of this.#calls) if (each.method !== "endTicket" && !seen.has(each)) failure ??= await each.failure;
     if (!this.ticket) throw invalid("endTicket", "the block was not entered by a ticket; write `use(ticket, …)`");
     if (failure) throw invalid("endTicket", `the ticket stays open, because a call failed: ${failure.message}`);
+    await this.#confirmLease();
     this.#requireCaller("endTicket", "its ticket stays open");
     this.lease?.signal.throwIfAborted();
-    this.endsTicket = false;
-    await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
+    this.endsTicket = this.lease?.inDoubt; // then the ticket may be all that protects the thing during the block
+    if (!this.endsTicket) await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
   }
 }
 

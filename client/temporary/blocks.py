@@ -272,7 +272,7 @@ class Temporary(ShortTracebacks, ABC):
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return
         self._require_thing("keep_as")
-        self._require_lease("keep_as")
+        await self._confirm_lease("keep_as", timeout)
         named = places.spelled_like(destination, typed)
         if self._entered_place().root:  # it is on the same mount, and no root lies within another
             named.mount_point = ""
@@ -373,7 +373,6 @@ class Temporary(ShortTracebacks, ABC):
     async def _end_ticket_now(self) -> None:
         if not self._is_open:  # the end of the block has decided
             return
-        self._require_lease("end_ticket")
         if problem := self._not_awaited():
             raise RuntimeError(problem)
         if method := self._calls.unsettled():
@@ -382,7 +381,10 @@ class Temporary(ShortTracebacks, ABC):
             )
         if self._calls.find(Stage.CALLED, "keep"):
             await self._keep_and_look(None)
-        await self._run(self._end_ticket())
+        if await self._confirm_lease("end_ticket", None):
+            await self._run(self._end_ticket())
+        else:  # the ticket may be all that protects the thing, until a heartbeat has taken the lease back
+            self._session.owe(partial(self._leasing.end_ticket, self._ticket))
 
     async def _end_ticket(self) -> None:
         """The block has done its work, so a failure here is not its own."""
@@ -414,6 +416,15 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open(method)
         if self._block is not None and self._block.lease.lost.is_set():
             raise self._block.lease.loss()
+
+    async def _confirm_lease(self, method: str, timeout: float | None) -> bool:
+        """Ask the cluster about a lease in doubt, and return whether that doubt is over."""
+        self._require_lease(method)
+        if self._block and self._block.lease.in_doubt:
+            with suppress(GarbageTruckError):
+                await self._run(self._session.beat_now(self._leasing.caller.within_s(timeout)))
+            self._require_lease(method)
+        return not (self._block and self._block.lease.in_doubt)
 
     def _not_awaited(self) -> str:
         method = self._calls.find(Stage.CALLED, "hand_over", "keep_as")
@@ -462,7 +473,11 @@ class Temporary(ShortTracebacks, ABC):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._exit(error)
+        try:
+            if isinstance(error, Exception | None):
+                await self._calls.wait_for("hand_over")  # its ticket has to exist before the lease ends
+        finally:
+            await self._exit(error)
 
     async def _enter(self, *, is_async: bool) -> None:
         if hasattr(self, "_leasing"):
@@ -536,7 +551,7 @@ class Temporary(ShortTracebacks, ABC):
         if is_due and self._calls.find(Stage.FAILED):
             logger.warning("the ticket of %s %s", self, STAYS_OPEN)
             is_due = False
-        is_asked = self._calls.find(Stage.CALLED, "end_ticket")
+        is_asked = self._calls.find(Stage.CALLED | Stage.RUNNING, "end_ticket")
         return bool(is_due or is_asked) and not self._calls.unsettled()
 
     async def _leave(self, error: BaseException | None, *, keeps: bool, problem: str, ends_ticket: bool) -> None:

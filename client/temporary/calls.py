@@ -7,6 +7,8 @@ from enum import Flag, auto
 from pathlib import Path
 from typing import Self
 
+POLL_S = 0.005
+
 
 class Stage(Flag):
     CALLED = auto()
@@ -51,6 +53,13 @@ class Calls(list[Call]):
         """The method of a call in one of these stages; empty if there is none. Without `methods`, any counts."""
         found = (each.method for each in self if each.stage in stages)
         return next((each for each in found if each in methods or not methods), "")
+
+    async def wait_for(self, method: str) -> None:
+        """Let the calls of other tasks and threads end. One that does not begin now lacks its `await`."""
+        if self.find(Stage.CALLED, method):
+            await asyncio.sleep(0)
+        while self.find(Stage.RUNNING, method):  # noqa: ASYNC110 - it may run on any thread
+            await asyncio.sleep(POLL_S)
 
     @property
     def renamed_to(self) -> Path | None:
