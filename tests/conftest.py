@@ -67,7 +67,7 @@ _ORDER = ("end_to_end", "deploy", "hosts", "integration", "contract", "released"
 """Tests that wait start first. Short ones that only compute come last, and keep every core busy to the end."""
 _WITH_ONE_NODE = {
     *("test_client_contract", "test_client_transport", "test_comebacks"),
-    *("test_node_client", "test_node_temporary", "test_serve"),
+    *("test_node_client", "test_node_temporary", "test_serve", "test_both_clients"),
 }
 """These end-to-end tests start no cluster that could lose its leader, so they need not wait for those that do."""
 
@@ -203,6 +203,8 @@ def pytest_terminal_summary(terminalreporter):
 
 def _group(parts: tuple[str, ...]) -> str:
     match parts[0]:
+        case "end_to_end" if parts[1] == "test_table":  # one node, and most of its time is waiting
+            return "table"
         case "end_to_end" if parts[1] in _WITH_ONE_NODE:
             return "clients"
         case "end_to_end" | "deploy" | "hosts":  # two clusters on two cores starve each other

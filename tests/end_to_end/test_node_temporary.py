@@ -308,46 +308,6 @@ async def test_tickets_pass_between_languages_and_grants(run, cluster):
     assert again.startswith("GONE ")
 
 
-async def test_i12_ticket_admits_its_receiver_past_quotas(run, cluster):
-    ticket, path = ticket_of_python(cluster, grace=0)
-    body = """
-        const truck = await connect();
-        say(await failure(truck.acquire("taken/a", { ttlMs: 1000 })));
-        say(await takeOver(given.ticket, async (file) => (await truck.getLease(file.lease)).kind));
-    """
-    with cluster.operator.session():
-        cluster.command("namespace", "set", "--leases-max=1", "--sessions-max=1")
-        try:
-            refused, kind = await run(body, "taker", ticket=ticket)
-        finally:
-            cluster.command("namespace", "set", "--leases-max=2000000", "--sessions-max=200000")
-    assert (refused.split()[0], kind) == ("QUOTA_EXCEEDED", "heartbeat")
-    await until_gone(path)
-
-
-@pytest.mark.long
-async def test_i1_use_of_a_part_protects_the_folder(started, cluster):
-    body = """
-        const truck = await connect();
-        await truck.use(new URL(`file://${given.part}`), async (part) => (say(part), told()));
-        say(await truck.use(given.untracked, (file) => file.lease));
-        say(await failure(truck.use(`${given.untracked}-not`, say)));
-    """
-    (cluster.files / "untracked").touch()
-    with cluster.client("maker") as truck:
-        block = truck.temp_dir(grace=0)
-        part = block.__enter__().path / "part"
-        part.touch()
-        async with started(body, part=part, untracked=cluster.files / "untracked") as running:
-            assert await running.said() == str(part)
-            block.__exit__(None, None, None)
-            assert (len(cluster.holders(part.parent)), part.exists()) == (1, True)
-            running.tell()
-            lease, missing = await running.rest()
-    assert (lease, missing.split()[0]) == (None, "GONE")
-    await until_gone(part.parent)
-
-
 @pytest.mark.long
 async def test_names_in_a_bucket(run, cluster):
     body = """
@@ -480,19 +440,6 @@ async def test_i17_use_protects_the_folders_on_its_way(run, cluster, tmp_path):
     assert used == [["permanent", work], ["permanent", work], ["beside", work], ["permanent", None]]
     assert refused == "accepted"
     await eventually(lambda: not cluster.holders(work))
-
-
-async def test_i17_keep_without_a_lease_is_recorded(run, cluster, folder, tmp_path):
-    paths = [folder / "untracked", folder / "removed", tmp_path / "outside"]
-    for each in paths:
-        each.touch()
-    body = """
-        const [untracked, removed, outside] = given.paths;
-        for (const path of [untracked, outside]) await use(path, (file) => void file.keep());
-        say(await failure(use(removed, (file) => (fs.rmSync(removed), file.keep()))));
-    """
-    assert reasons(await run(body, paths=paths)) == ["GONE"]
-    assert cluster.is_kept_by_target(paths[0])
 
 
 @pytest.mark.long
@@ -656,23 +603,6 @@ async def test_keep_as_renames_what_the_block_alone_holds(run, cluster, folder):
     assert [stat.S_IMODE((folder / each).stat().st_mode) for each in (*names, "tree")] == [0o604, 0o640, 0o400, 0o750]
     assert all(cluster.is_kept_by_target(folder / each) for each in (*names, "tree"))
     assert reasons(calls) == ["accepted", "accepted", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
-
-
-async def test_keep_as_copies_what_others_may_need(run, folder):
-    body = """
-        const copied = async (file, name) => {
-            fs.writeFileSync(file.path, name);
-            await file.keepAs(`${given.folder}/${name}`);
-            fs.writeFileSync(file.path, "changed", { flag: "r+" });
-        };
-        await tempFile((file) => (file.handOver("1h"), copied(file, "ticket")));
-        await tempFile((file) => use(file, () => copied(file, "reader")));
-        await tempFile((file) => (file.keep(), copied(file, "kept")));
-        await use(`${given.folder}/kept`, (file) => copied(file, "permanent"));
-    """
-    await run(body, folder=folder)
-    expected = {"ticket": "ticket", "reader": "reader", "kept": "changednt", "permanent": "permanent"}
-    assert {each.name: each.read_text() for each in folder.iterdir()} == expected
 
 
 async def test_thing_that_is_not_whole_is_not_kept_or_passed_on_in_silence(run, folder):
@@ -902,28 +832,6 @@ async def test_aborted_hand_over_leaves_no_ticket(run):
     await until_gone(*await run(body))
 
 
-@pytest.mark.long
-async def test_hand_over_without_an_answer_leaves_no_ticket(started, cluster, wire):
-    body = """await tempFile({ graceMs: 0 }, async (file) => {
-        say(file);
-        await told();
-        say(await failure(file.handOver("7d", { timeoutMs: 500 })));
-        await told();
-    })"""
-    async with started(body, variables={"GARBAGETRUCK_ENDPOINTS": wire.address}) as running:
-        path = await running.said()
-        wire.block(Direction.BACK)
-        running.tell()
-        assert (await running.said()).startswith("OUTCOME_UNKNOWN ")
-        await eventually(lambda: len(cluster.holders(path)) == 2)
-        wire.cut()
-        wire.unblock()
-        await eventually(lambda: len(cluster.holders(path)) == 1)
-        running.tell()
-        await running.rest()
-    await until_gone(path)
-
-
 KILLED = """
     const { Thread } = (await import("garbagetruck-cluster/bridge.js")).default;
     const handle = await fs.promises.open("/dev/null");
@@ -1121,22 +1029,6 @@ async def test_a_lost_lease_fails_the_block_and_spares_its_ticket(started, clust
     assert (len(cluster.holders(path)), cluster.is_kept(path)) == (1, False)
 
 
-@pytest.mark.long
-async def test_i15_keep_goes_on_after_its_timeout_and_its_block(started, cluster, wire):
-    body = """
-        say(await failure(tempFile(async (file) => { say(file); await told(); await file.keep({ timeoutMs: 50 }); })));
-    """
-    async with started(body, variables={"GARBAGETRUCK_ENDPOINTS": wire.address}) as running:
-        path = await running.said()
-        wire.block(*Direction)
-        running.tell()
-        assert (await running.said()).startswith("OUTCOME_UNKNOWN ")
-        wire.cut()
-        wire.unblock()
-        await running.rest()
-    assert cluster.is_kept(path)
-
-
 # -- Recovery ----------------------------------------------------------------------------------------------------------
 
 RECOVERS = """await takeOver(given.ticket, { ttlMs: 2000 }, async (file) => {
@@ -1174,35 +1066,3 @@ async def test_i9_ticket_registers_a_lease_that_a_restore_lost(started, store_po
             stack.enter_context(own.running())
             await running.rest()
         assert own.is_kept(path)
-
-
-@pytest.mark.long
-async def test_i14_keeps_that_a_restore_lost_are_repeated(started, store_port, tmp_path):
-    own = Cluster(tmp_path, store_port)
-    body = """
-        await takeOver(given.ticket, (file) => file.keep());
-        await use(given.untracked, (file) => file.keep());
-        await tempFile((file) => file.keepAs(`${given.untracked}-result`));
-        await tempFile({ graceMs: 0 }, async (file) => {
-            const { id } = file.lease;
-            say("kept");
-            while (file.lease.id === id) await new Promise((resolve) => setTimeout(resolve, 20));
-            say(file);
-            await told();
-        });
-    """
-    with ExitStack() as stack:
-        stack.enter_context(own.running())
-        ticket, path = ticket_of_python(own)
-        (untracked := own.files / "untracked").touch()
-        own.command("snapshot", "save", tmp_path / "copy")
-        async with started(body, variables=own.variables("maker"), ticket=ticket, untracked=untracked) as running:
-            await running.said()
-            stack.close()
-            shutil.rmtree(own.data / "n1")
-            own.command("snapshot", "restore", "--config", own.data / "n1.toml", "--yes", "--from", tmp_path / "copy")
-            stack.enter_context(own.running())
-            assert len(own.holders(await running.said())) == 1
-            running.tell()
-            await running.rest()
-        assert (own.is_kept(path), *map(own.is_kept_by_target, (untracked, f"{untracked}-result"))) == (True,) * 3

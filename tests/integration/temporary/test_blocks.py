@@ -171,34 +171,6 @@ def test_many_ttls_leave_few_sessions(admin):
 # -- Keeping -----------------------------------------------------------------------------------------------------------
 
 
-def test_i14_keep_outlasts_an_exception(admin):
-    with pytest.raises(ZeroDivisionError), temp_file() as file:  # noqa: PT012
-        file.keep()
-        file.keep()
-        raise ZeroDivisionError
-    with pytest.raises(garbagetruck.ResourceNotFound):
-        admin.resources.get(str(file))
-    with use(file) as kept:
-        assert kept.lease is None
-        kept.keep()
-
-
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-async def test_i14_keep_holds_without_its_await(admin):
-    async with temp_file() as awaited, temp_file() as forgotten, temp_file() as on_thread:
-        await awaited.keep()
-        forgotten.keep().close()
-        await asyncio.to_thread(on_thread.keep)
-    cleanups = [Cleanup("file", path=each) for each in (awaited, forgotten, on_thread)]
-    assert {each.standing.value for each in admin.inspect_targets(cleanups)} == {"kept"}
-
-
-def test_part_of_a_folder_cannot_be_kept():
-    with temp_dir() as work, use(work.path / "a") as part, pytest.raises(InvalidArgument, match="part of a leased"):
-        part.keep()
-    goes(work)
-
-
 def test_lost_lease_is_neither_kept_nor_handed_over(admin):
     with pytest.raises(garbagetruck.LeaseLost), temp_file() as file:  # noqa: PT012
         admin.resources.forget(str(file), force=True, reason="test")
@@ -312,20 +284,6 @@ def test_use_leaves_its_ticket_open(admin, caplog):
                 assert caplog.text.count("was used before") == warnings
 
 
-def test_ticket_of_a_removed_file_is_gone():
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-        file.path.unlink()
-    with pytest.raises(Gone), take_over(ticket):
-        pytest.fail("the block ran")
-
-
-async def test_hand_over_without_its_await_fails_the_block():
-    with pytest.raises(RuntimeError, match="not awaited"):
-        async with temp_file() as file:
-            file.hand_over("1h").close()
-
-
 def test_habits_of_tempfile_get_advice():
     with temp_dir() as work:
         assert work / "a" == work.path / "a"
@@ -333,17 +291,6 @@ def test_habits_of_tempfile_get_advice():
             work.write(b"")
         with pytest.raises(TypeError, match="hand_over"):
             pickle.dumps(work)
-
-
-def test_ticket_for_a_kept_file_can_be_repeated():
-    with temp_file() as file:
-        before = file.hand_over("1h")
-        file.keep()
-        after = file.hand_over("1h")
-    for ticket in (before, after) * 2:
-        with take_over(ticket) as got:
-            assert got.path == file.path
-            got.keep()
 
 
 def test_ticket_is_not_for_a_later_generation(node, admin):
@@ -472,14 +419,6 @@ def test_i14_keep_reaches_an_owner_that_came_later(node, admin):
     assert standing(admin, path) == "kept"
 
 
-def test_i17_keep_of_what_went_meanwhile_raises(node):
-    (path := node.files / "went").touch()
-    with use(path) as file:
-        path.unlink()
-        with pytest.raises(Gone):
-            file.keep()
-
-
 def test_keep_without_a_lease_needs_the_right_to_clean(node, admin):
     (path := node.files / "not-theirs").touch()
     with node.client("receiver") as receiver:
@@ -551,43 +490,6 @@ def test_affixes_may_be_none_and_a_decimal_mode_is_refused():
     for mode in (600, 644, 777, 1777, 2770):
         with pytest.raises(InvalidArgument, match=f"write 0o{mode}"):
             temp_file(mode=mode)
-
-
-def test_end_ticket_ends_it_while_the_block_protects(admin):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-        with pytest.raises(InvalidArgument, match="not entered by a ticket"):
-            file.end_ticket()
-    with use(ticket):
-        pass  # the job returns "retry later"
-    with use(ticket) as got:
-        got.end_ticket()
-        got.end_ticket()
-        assert holders(admin, str(file)) == [got.lease.holder]
-    goes(file)
-
-
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-async def test_ticket_stays_unless_the_result_is_kept(node, admin):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-    with pytest.raises(RuntimeError, match=r"keep_as.* not awaited"):  # noqa: PT012
-        async with use(ticket) as got:
-            got.keep_as(node.files / "never").close()
-            await got.end_ticket()
-    async with use(ticket) as got:
-        for failing in (got.keep_as, lambda _: got.keep_as(node.files), lambda _: got.hand_over("31d")):
-            failures = await asyncio.gather(failing(file.path), got.end_ticket(), return_exceptions=True)
-            assert [isinstance(failures[0], Exception), type(failures[1])] == [True, RuntimeError]
-    async with take_over(ticket) as got:
-        await asyncio.wait([unseen := asyncio.create_task(got.keep_as(file.path))])
-    assert unseen.exception()
-    with take_over(ticket) as got, pytest.raises(IsADirectoryError):
-        got.keep_as(node.files)
-    assert holders(admin, str(file)) == [TICKETS]
-    async with use(ticket) as got:
-        got.end_ticket().close()
-    goes(file)
 
 
 @pytest.mark.parametrize("failure", [garbagetruck.OutcomeUnknown("lost"), asyncio.CancelledError()], ids=repr)

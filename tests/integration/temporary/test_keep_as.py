@@ -78,18 +78,6 @@ def test_mode_is_given_or_replaced_or_the_umasks(folder, is_copied, old, given, 
         assert (mode_of(path), file.path.exists()) == (expected, is_copied)
 
 
-def test_message_that_comes_twice_gives_the_same_result(node, folder):
-    with temp_file(folder) as sent:
-        sent.path.write_text("upload")
-        first, second = sent.hand_over("1h"), sent.hand_over("1h")
-    for ticket in (first, first, second):
-        with take_over(ticket) as got:
-            got.keep_as(path := folder / "7.jpg")
-            assert (path.read_text(), path.stat().st_nlink) == ("upload", 1)
-            assert not path.samefile(got)
-    until(lambda: contents(folder) == [path])
-
-
 @pytest.mark.parametrize("claim", ["use", "hold", "keep"])
 def test_i1_what_another_claims_stays_where_it_is(admin, folder, claim):
     with temp_file() as file, use(file if claim == "use" else Path(__file__)):
@@ -196,22 +184,6 @@ def test_what_a_program_puts_in_place_of_its_temp_file_goes(folder, kind):
     assert (folder / "target").read_text() == "permanent"
 
 
-async def test_i1_ticket_that_is_made_meanwhile_keeps_its_file(folder, monkeypatch):
-    is_alone, asked = Leasing.is_alone, []
-
-    async def answer_then_hand_over(*arguments):
-        asked.append(answer := await is_alone(*arguments))
-        if len(asked) == 2:
-            asked.append(file.hand_over("1h"))
-        return answer
-
-    monkeypatch.setattr(Leasing, "is_alone", answer_then_hand_over)
-    async with temp_file() as file:
-        await file.keep_as(folder / "result")
-        async with take_over(await asked[2]) as got:
-            assert got.path.exists()
-
-
 @pytest.mark.long
 def test_copy_waits_through_an_outage(folder, monkeypatch):
     acquire, failures = Leasing.acquire, [garbagetruck.Unavailable("no leader")]
@@ -238,14 +210,6 @@ def test_i15_rest_of_a_lost_folder_replaces_nothing(admin, folder):
         with pytest.raises(garbagetruck.LeaseLost):
             work.__exit__(None, None, None)
     assert not contents(folder)
-
-
-def test_i14_permanent_thing_is_copied(folder, tmp_path):
-    for source in (folder / "untracked", tmp_path / "outside"):
-        source.write_text(source.name)
-        with use(source) as file:
-            file.keep_as(folder / "copy")
-        assert (folder / "copy").read_text() == source.read_text()
 
 
 def test_part_of_a_folder_is_copied(folder, tmp_path):
@@ -331,15 +295,6 @@ def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(admin, fol
         admin.release(file.lease.id, reason="test")
         file.keep_as(folder / "copy")
     assert file.path.exists()
-
-
-def test_lost_lease_keeps_nothing(admin, folder):
-    with pytest.raises(garbagetruck.LeaseLost), temp_dir(ttl=1) as work:  # noqa: PT012
-        admin.resources.forget(str(work), force=True, reason="test")
-        work.path.rmdir()
-        until(work.lease.lost.is_set)
-        work.keep_as(folder / "site")
-    assert not contents(folder)
 
 
 def test_content_is_on_the_disk_before_its_name(folder, monkeypatch):

@@ -1,0 +1,96 @@
+"""Acts out rows in Python, each on a thread of its own. `stage.Player` has the protocol."""
+
+import asyncio
+import inspect
+import json
+import shutil
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+
+import garbagetruck
+
+GIVEN = json.loads(input())
+TRUCK = garbagetruck.connect_sync(GIVEN["endpoints"], timeout=GIVEN["timeout_s"])
+GATE = threading.Barrier(len(GIVEN["rows"]), lambda: (print("null", flush=True), input()))
+
+
+class RaisedError(Exception):
+    pass
+
+
+def name_of(error):
+    print(error, file=sys.stderr)
+    return getattr(error, "reason", "") or type(error).__name__
+
+
+async def said_by(call):
+    try:
+        await call
+    except Exception as error:  # noqa: BLE001
+        return name_of(error)
+    return "ok"
+
+
+def begin(thing, name, row):
+    limit = {"timeout": GIVEN["timeout_s"]} if row["fault"].startswith("no_") else {}
+    calls = {
+        "keep": lambda: thing.keep(**limit),
+        "hand_over": lambda: thing.hand_over("2h", **limit),
+        "end_ticket": thing.end_ticket,
+        "remove": lambda: shutil.rmtree(thing.path) if thing.path.is_dir() else thing.path.unlink(missing_ok=True),
+    }
+    return calls.get(name, lambda: thing.keep_as(row["destinations"][name], **limit))()
+
+
+def caught(thing, name, row):
+    try:
+        result = begin(thing, name, row)
+    except Exception as error:  # noqa: BLE001
+        return asyncio.sleep(0, name_of(error))
+    return said_by(result) if inspect.isawaitable(result) else asyncio.sleep(0, "ok")
+
+
+async def play(row):
+    seen, passed, background = {"calls": [], "path": "", "was_there": None}, [], []
+
+    def reach(step):
+        """The fault strikes at the first gate, and ends at the second."""
+        while len(passed) < 2 and row["fault"] and step >= row["at"] + len(passed):
+            passed.append(GATE.wait())
+
+    async def block():
+        reach(0)
+        async with AsyncExitStack() as stack:
+            made = getattr(TRUCK, row["function"])(row["argument"], ttl=GIVEN["ttl_s"])
+            thing = stack.enter_context(made) if row["client"] == "with" else await stack.enter_async_context(made)
+            seen["path"] = str(thing)
+            content = thing / "file" if row["enter"].endswith("dir") else thing.path
+            if row["function"].startswith("temp"):
+                content.write_text("content")
+            if row["timing"] == "at_once":
+                seen["calls"] = await asyncio.gather(*(caught(thing, each, row) for each in row["calls"]))
+            for step, name in enumerate(row["calls"] if row["timing"] != "at_once" else (), 1):
+                reach(step)
+                if row["timing"] == "in_turn" or step < len(row["calls"]):
+                    seen["calls"].append(await caught(thing, name, row))
+                elif row["timing"] == "in_background":
+                    background.append(asyncio.create_task(caught(thing, name, row)))
+                else:
+                    seen["calls"].append("unseen")
+                    begin(thing, name, row).close()
+            reach(len(row["calls"]) + 1)
+            seen["was_there"] = content.exists() if row["timing"] == "in_turn" else None
+            if row["leave"] == "raises":
+                raise RaisedError
+
+    seen["end"] = await said_by(block())
+    seen["calls"] += await asyncio.gather(*background)
+    reach(sys.maxsize)
+    return seen
+
+
+with TRUCK, ThreadPoolExecutor(len(GIVEN["rows"])) as pool:
+    print(json.dumps(list(pool.map(lambda row: asyncio.run(play(row)), GIVEN["rows"]))), flush=True)
+    input()
