@@ -13,17 +13,21 @@ const { createReadStream, createWriteStream, lstatSync, readlinkSync } = require
 const fs = require("node:fs/promises");
 const path = require("node:path");
 const { pipeline } = require("node:stream/promises");
+const { setImmediate } = require("node:timers/promises");
 const { invalid } = require("./error");
-const { isOnSameMount } = require("./mounts");
+const { isOnSameMount, isWithin } = require("./mounts");
 const places = require("./places");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
 const OWNER_WRITES = 0o200;
 const DESCRIPTORS = "/proc/self/fd";
+const DESCRIPTORS_AT_ONCE = 100;
 const NOT_ALLOWED = ["EACCES", "EPERM"];
 const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
 const NO_BUCKET = "works only between paths, because a bucket cannot rename; copy it to its key with your own client";
+
+let [latestSearch, nextSearch] = [Promise.resolve(), undefined]; // the calls that wait share the next one
 
 const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${file} ${text}`), { code, path: file });
 const taken = (file) => systemError("EEXIST", "exists, and a folder needs a free name; choose another", file);
@@ -56,7 +60,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   await checkDestination(source, destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
-  await checkWhole(source, isFolder);
+  await checkWhole(block, source, isFolder);
   if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
@@ -77,21 +81,30 @@ async function checkDestination(source, destination, isFolder) {
   if (found?.isDirectory()) throw systemError("EISDIR", "is a folder; name the file, too", destination);
 }
 
-/** A file at or below this path that this process has open for writing. Only Linux tells, by a link's mode. */
-async function fileBeingWritten(thing) {
-  const real = await fs.realpath(thing).catch(() => thing);
-  for (const each of await fs.readdir(DESCRIPTORS).catch(() => [])) {
+/** The files that this process has open for writing. Only Linux tells. It pauses, so that heartbeats go on. */
+async function searchDescriptors() {
+  const files = [];
+  nextSearch = undefined; // a later call may have opened or closed a file that this search has passed
+  for (const [count, each] of (await fs.readdir(DESCRIPTORS).catch(() => [])).entries()) {
+    if (count % DESCRIPTORS_AT_ONCE === 0) await setImmediate();
     try {
       const [link, file] = [`${DESCRIPTORS}/${each}`, readlinkSync(`${DESCRIPTORS}/${each}`)]; // no disk is asked
-      const isWithin = `${file}/`.startsWith(`${real}/`);
-      if (isWithin && lstatSync(link).mode & OWNER_WRITES && (await fs.lstat(file))) return file;
-    } catch {} // it was closed or removed
+      if (file.startsWith("/") && lstatSync(link).mode & OWNER_WRITES) files.push(file);
+    } catch {} // it was closed
   }
+  return files;
+}
+
+/** One of those files, at or below this path. It runs on the client's thread. */
+async function fileBeingWritten(thing) {
+  const real = await fs.realpath(thing).catch(() => thing);
+  latestSearch = nextSearch ??= latestSearch.then(searchDescriptors);
+  for (const file of await latestSearch) if (isWithin(file, real) && (await places.isThere(file))) return file;
 }
 
 /** Refuse a result that would lack what a stream has not written yet, or what only a link brings in. */
-async function checkWhole(source, isFolder) {
-  const file = await fileBeingWritten(source);
+async function checkWhole(block, source, isFolder) {
+  const file = await block.leasing.thread.run("fileBeingWritten", [source]);
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
   for (const folders = isFolder ? ["."] : []; folders.length; ) {
     const folder = folders.pop();

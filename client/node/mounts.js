@@ -73,4 +73,4 @@ async function viewsOf(file) {
   return views;
 }
 
-module.exports = { isOnSameMount, isSameFile, nfsTest, viewsOf };
+module.exports = { isOnSameMount, isSameFile, isWithin, nfsTest, viewsOf };

@@ -12,7 +12,7 @@ const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
-const { fileBeingWritten, keepAs } = require("./keep_as");
+const { keepAs } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
 const { BUCKET_SCHEME, DRAWN_NAME, isInBucket, isMissing, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
@@ -259,7 +259,8 @@ class Block {
     this.requireThing("handOver");
     this.#requireCaller("handOver", "no ticket is made");
     this.mayRename = false;
-    const file = !isInBucket(this.place) && (await fileBeingWritten(locationOf(this.place)));
+    const { thread } = this.leasing;
+    const file = !isInBucket(this.place) && (await thread.run("fileBeingWritten", [locationOf(this.place)]));
     if (file) this.leasing.warnOnce(STILL_OPEN, `${file} ${STILL_OPEN}`);
     let ticket;
     try {
@@ -267,7 +268,6 @@ class Block {
       this.#requireCaller("handOver", "its ticket is ended");
       return ticket;
     } catch (error) {
-      const { thread } = this.leasing;
       if (this.lease && (ticket || mayHaveApplied(error))) { // the ticket of a permanent thing may just expire
         this.#takingBack.push(thread.beforeClose(thread.run("takeBack", [request])).catch(() => {}));
       }

@@ -8,6 +8,7 @@ const { acquire, call, connect, defaultHolder, read, release, temporaryHolder } 
 const { endTicket, takeBack } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
+const { fileBeingWritten } = require("./keep_as");
 const { forgetKeep, keepsRepeated, noteKeep, noteKeepOf, notePlace, repetitionOf } = require("./keeps");
 const { Poller } = require("./poller");
 const { Watcher } = require("./watcher");
@@ -26,6 +27,7 @@ const COMMANDS = {
   temporaryHolder,
   endTicket,
   takeBack,
+  fileBeingWritten,
   noteKeep,
   noteKeepOf,
   noteLoneKeep: (lease) => noteKeep(lease.record.resource, repetitionOf(lease)),

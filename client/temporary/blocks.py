@@ -12,6 +12,7 @@ import asyncio
 import base64
 import os
 import re
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -68,7 +69,10 @@ CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own hand_over"
 STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call end_ticket"
-STILL_OPEN = "is still open for writing, so a receiver may get only a part; close it before hand_over"
+STILL_OPEN = (
+    "is still open for writing, so a receiver may get only a part. To flush it, all objects of this process are "
+    "searched, which takes about 0.1 s for each million; close it before hand_over"
+)
 NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
@@ -331,9 +335,10 @@ class Temporary(ShortTracebacks, ABC):
         return cast("str", self._call(call, partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
-        if not places.is_in_bucket(self._entered_place()) and (writing := results.descriptors_writing(self.path)):
+        is_local = not places.is_in_bucket(self._entered_place())
+        if is_local and (writing := await self._on_disk(results.descriptors_writing, self.path)):
             self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
-            results.flush(writing)
+            await self._on_disk(results.flush, writing)
         lease = None if self._block is None or self._is_kept else self._block.lease
         asked = self._leasing.ticket_request(
             self._entered_place(), self._ticket, lease.generation if lease else 0, ttl_ms
@@ -450,8 +455,9 @@ class Temporary(ShortTracebacks, ABC):
         return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
 
     async def _on_disk(self, work: Callable[..., T], *arguments: object) -> T:
-        """Do something that may take long, without stopping the program's loop."""
-        return await asyncio.to_thread(work, *arguments) if self._is_awaited() else work(*arguments)
+        """Do something that may take long, without stopping the program's loop. Its threads end with the main one."""
+        has_threads = self._is_awaited() and threading.main_thread().is_alive()
+        return await asyncio.to_thread(work, *arguments) if has_threads else work(*arguments)
 
     # -- The block -----------------------------------------------------------------------------------------------------
 

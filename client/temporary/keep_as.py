@@ -67,7 +67,7 @@ class KeepAs:
         self.require_lease()
         folders = results.rename(result, places.path_of(self.destination), is_in_root=bool(self.destination.root))
         note()
-        await self.on_disk(results.sync_folders, folders)
+        await self.on_disk(results.sync, *folders)
 
     async def _copy(self, source: Path) -> None:
         """Into the first folder on the destination's mount in which this program may make a `temp_file`."""

@@ -10,14 +10,17 @@ import io
 import os
 import re
 import shutil
+import signal
 import stat
-from collections.abc import Collection
-from contextlib import suppress
+import struct
+from collections import deque
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from garbagetruck.base.files import sync_folder
 from garbagetruck.base.mounts import mount_id
+from garbagetruck.base.platforms import fcntl
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
@@ -25,6 +28,10 @@ from garbagetruck.client.temporary import places
 PERMISSIONS = 0o777
 """What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
 BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+FEW_DESCRIPTORS = 256
+LOCK = struct.Struct("h30x")
+_LOCKED: deque[ExitStack] = deque(maxlen=16)
+"""The latest locked files stay open, because any close ends this process's POSIX locks on a file, such as SQLite's."""
 
 
 def check_destination(source: Path, destination: Path, *, is_folder: bool) -> None:
@@ -55,9 +62,36 @@ def _taken(destination: Path) -> FileExistsError:
     return FileExistsError(errno.EEXIST, "a folder needs a free name; choose another, or keep files", str(destination))
 
 
+def _within(thing: Path) -> Iterator[tuple[Path, int]]:
+    """The thing and all that can be seen in it, each with its mode. No link is followed."""
+    with suppress(OSError):
+        yield thing, (mode := thing.lstat().st_mode)
+        with os.scandir(thing) if stat.S_ISDIR(mode) else nullcontext(()) as entries:
+            for each in entries:
+                yield from _within(Path(each))
+
+
+def _has_no_writer(file: Path) -> bool:
+    """Linux grants a read lease only then, and only to the owner of a local file."""
+    with suppress(OSError), ExitStack() as closing:
+        opened = closing.enter_context(open(file, "rb", buffering=0, opener=places.without_waiting))
+        if LOCK.unpack(fcntl.fcntl(opened, fcntl.F_OFD_GETLK, LOCK.pack(fcntl.F_WRLCK))) != (fcntl.F_UNLCK,):
+            _LOCKED.append(closing.pop_all())
+        fcntl.fcntl(opened, fcntl.F_SETSIG, signal.SIGURG)  # a writer that comes now would send SIGIO, which kills
+        fcntl.fcntl(opened, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        return fcntl.fcntl(opened, fcntl.F_SETLEASE, fcntl.F_UNLCK) == 0
+    return False
+
+
 def descriptors_writing(thing: Path) -> dict[int, str]:
-    """This process's descriptors that write to a file, or within a folder, with their files. Only Linux tells."""
-    real, found = os.path.realpath(thing), {}
+    """This process's descriptors that write to a file, or within a folder, with their files. Only Linux tells.
+
+    A process with far more descriptors than the thing has files asks about each file first.
+    """
+    real, found, files_max = os.path.realpath(thing), {}, int(_status("FDSize") or 0) - FEW_DESCRIPTORS
+    files = enumerate(_within(Path(real)))
+    if all(count < files_max and (not stat.S_ISREG(mode) or _has_no_writer(each)) for count, (each, mode) in files):
+        return {}
     with suppress(OSError), os.scandir("/proc/self/fd") as links:
         for link in links:
             with suppress(OSError):  # the mode of such a link says how its file was opened
@@ -69,12 +103,14 @@ def descriptors_writing(thing: Path) -> dict[int, str]:
 
 
 def flush(descriptors: Collection[int]) -> None:
-    """Write what `open` has buffered for these. Python has no list of its open files, except the collector's."""
+    """Write to the disk what `open` has buffered for these. Only the collector has a list of Python's open files."""
     for each in gc.get_objects():
         if type(each) in BUFFERS:
             with suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
                 if each.fileno() in descriptors:
                     each.flush()
+    for each in filter(os.path.isfile, descriptors):  # it may be a pipe, or closed by now
+        os.fsync(each)
 
 
 def check_whole(source: Path) -> None:
@@ -108,12 +144,9 @@ def prepare(result: Path, destination: Path, mode: int | None) -> None:
     if gid != own.st_gid:
         with suppress(PermissionError):
             os.chown(result, -1, gid)
-    for folder, _, names in os.walk(result):
-        for each in (Path(folder, name) for name in names):
-            if stat.S_ISREG(each.lstat().st_mode):
-                with suppress(PermissionError):  # what cannot be opened cannot be synced
-                    _sync(each)
-        sync_folder(Path(folder))
+    for each, kind in reversed([*_within(result)]) if is_folder else ():
+        if stat.S_ISREG(kind) or stat.S_ISDIR(kind):
+            sync(each)
     wanted = (usual if mode is None else mode) | (own.st_mode & stat.S_ISGID if is_folder else 0)
     _sync(result, wanted, is_required=mode is not None)
 
@@ -132,10 +165,17 @@ def _sync(path: Path, mode: int | None = None, *, is_required: bool = False) -> 
         os.close(descriptor)
 
 
+def _status(field: str) -> str:
+    """A number that Linux tells about this process. Empty elsewhere."""
+    with suppress(OSError):
+        return "".join(re.findall(rf"\n{field}:\s*(\d+)", Path("/proc/self/status").read_text("latin-1")))
+    return ""
+
+
 def _umask() -> int:
-    """Linux tells it. Elsewhere it has to be set for a moment, and another thread then makes a private file."""
-    with suppress(OSError, IndexError):
-        return int(re.findall(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())[0], 8)
+    """Without Linux it has to be set for a moment, and another thread then makes a private file."""
+    if told := _status("Umask"):
+        return int(told, 8)
     os.umask(umask := os.umask(0o077))
     return umask
 
@@ -160,7 +200,7 @@ def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
     return [each for each in destination.parents if each.is_relative_to(present)]
 
 
-def sync_folders(folders: list[Path]) -> None:
-    for each in folders:
-        with suppress(PermissionError):  # a folder may allow writing, but not reading
-            sync_folder(each)
+def sync(*paths: Path) -> None:
+    for each in paths:
+        with suppress(PermissionError):  # what cannot be opened cannot be synced
+            _sync(each)
