@@ -23,8 +23,10 @@ const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owne
 const OWNER_WRITES = 0o200;
 const DESCRIPTORS = "/proc/self/fd";
 const DESCRIPTORS_AT_ONCE = 100;
+const LOOK_ENTRIES_MAX = 100_000;
 const NOT_ALLOWED = ["EACCES", "EPERM"];
 const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
+const AVOID_LINK = "copy what it needs, or make a link within the folder relative";
 const NO_BUCKET = "works only between paths, because a bucket cannot rename; copy it to its key with your own client";
 
 let [latestSearch, nextSearch] = [Promise.resolve(), undefined]; // the calls that wait share the next one
@@ -60,7 +62,10 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   await checkDestination(source, destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
-  await checkWhole(block, source, isFolder);
+  const file = await block.leasing.thread.run("fileBeingWritten", [source]);
+  if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
+  const broken = isFolder && (await linkProblem(block, timeoutMs, false));
+  if (broken) throw invalid("keepAs", broken);
   if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
@@ -102,21 +107,32 @@ async function fileBeingWritten(thing) {
   for (const file of await latestSearch) if (isWithin(file, real) && (await places.isThere(file))) return file;
 }
 
-/** Refuse a result that would lack what a stream has not written yet, or what only a link brings in. */
-async function checkWhole(block, source, isFolder) {
-  const file = await block.leasing.thread.run("fileBeingWritten", [source]);
-  if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
-  for (const folders = isFolder ? ["."] : []; folders.length; ) {
-    const folder = folders.pop();
-    for (const each of await fs.readdir(path.join(source, folder), { withFileTypes: true }).catch(() => [])) {
-      const link = path.join(source, folder, each.name);
-      if (each.isDirectory()) folders.push(path.join(folder, each.name));
-      const text = each.isSymbolicLink() ? await fs.readlink(link).catch(() => "") : "";
-      const end = path.isAbsolute(text) ? text : path.join(folder, text);
-      if (!/^(\/|\.\.\/)/.test(end) || !places.DRAWN_NAME.test(end)) continue;
-      const remedy = "copy that into the folder, or make a link within the folder relative";
-      throw invalid("keepAs", `${link} is a link to ${end}, which is named as a temporary thing; ${remedy}`);
-    }
+/** All that can be seen in a folder, each with its path in `file`. That is a buffer, because it may be no UTF-8. */
+async function* within(folder) {
+  for await (const each of (await fs.opendir(folder, { encoding: "buffer" }).catch(ignoring(...NOT_ALLOWED))) ?? []) {
+    each.file = Buffer.concat([folder, path.sep, each.name].map((part) => Buffer.from(part)));
+    yield each;
+    if (each.isDirectory()) yield* within(each.file);
+  }
+}
+
+/** What is wrong if a link needs a temporary thing. Unless the block's thing `stays`, its own name is one. */
+async function linkProblem({ leasing, place }, timeoutMs, stays) {
+  const thing = await places.realName(locationOf(place));
+  const own = Object.assign(await fs.lstat(thing), { file: thing });
+  const needed = new Map();
+  let count = 0;
+  for await (const each of own.isDirectory() ? within(thing) : [own]) {
+    if (stays && ++count > LOOK_ENTRIES_MAX) break;
+    if (!each.isSymbolicLink()) continue;
+    const { dir, base } = path.parse(String(each.file));
+    for (const name of (await places.follow(base, { from: dir })).drawn) needed.set(name, each.file);
+  }
+  for (const [name, link] of needed) {
+    if (isWithin(path.dirname(name), thing) || (stays && isWithin(thing, name))) continue;
+    const asking = places.placeOf(name).then((each) => leasing.call("FindOwner", { place: each }, timeoutMs));
+    const isKept = await asking.then((found) => found.isKept, () => false);
+    if (!isKept) return `${link} is a link to or through the temporary ${name}; ${AVOID_LINK}`;
   }
 }
 
@@ -166,7 +182,9 @@ async function prepare(result, destination, mode) {
   if (gid !== own.gid) await fs.chown(result, -1, gid).catch(ignoring(...NOT_ALLOWED));
   const tolerated = mode === undefined || mode === null ? NOT_ALLOWED : []; // some storage sets all modes itself
   mode ??= replaced ? replaced.mode & PERMISSIONS : (own.isDirectory() ? 0o777 : 0o666) & ~(await umask());
-  if (own.isDirectory()) await syncWithin(result);
+  for await (const each of own.isDirectory() ? within(result) : []) { // what cannot be opened cannot be synced
+    if (each.isDirectory() || each.isFile()) await sync(each.file).catch(ignoring(...NOT_ALLOWED));
+  }
   await sync(result, mode | (own.isDirectory() ? own.mode & SET_GROUP : 0), tolerated);
 }
 
@@ -174,15 +192,6 @@ async function prepare(result, destination, mode) {
 async function umask() {
   const told = /Umask:\s*(\d+)/.exec(await fs.readFile("/proc/self/status", "utf8").catch(() => ""));
   return told ? parseInt(told[1], 8) : process.umask();
-}
-
-/** What cannot be opened cannot be synced. */
-async function syncWithin(folder) {
-  for (const each of await fs.readdir(folder, { withFileTypes: true, encoding: "buffer" })) {
-    const file = Buffer.concat([folder, path.sep, each.name].map((part) => Buffer.from(part))); // it may be no UTF-8
-    if (each.isDirectory()) await syncWithin(file).catch(ignoring(...NOT_ALLOWED));
-    if (each.isDirectory() || each.isFile()) await sync(file).catch(ignoring(...NOT_ALLOWED));
-  }
 }
 
 /** The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write. */
@@ -217,4 +226,4 @@ async function rename(block, result, place, renamedTo) {
   for (const each of folders) await sync(each).catch(ignoring(...NOT_ALLOWED)); // it may allow writing, but not reading
 }
 
-module.exports = { fileBeingWritten, keepAs };
+module.exports = { fileBeingWritten, keepAs, linkProblem };

@@ -65,15 +65,15 @@ function asTyped(text, field) {
 
 /**
  * `real`: the URL, or the path without links, whose end need not exist. `passed`: what the path needs besides its end,
- * and may be temporary: its links, and the drawn names that `..` leaves. With `refreshes`, an NFS server is asked about
- * each name on the way. garbagetruck/base/nfs.py says how.
+ * and may be temporary: its links, and the drawn names that `..` leaves. `drawn`: all such names on the way of a path
+ * `from` a real folder. With `refreshes`, an NFS server is asked about each name. garbagetruck/base/nfs.py says how.
  */
-async function follow(typed, { refreshes = false } = {}) {
+async function follow(typed, { refreshes = false, from = "" } = {}) {
   if (typed.startsWith(BUCKET_SCHEME)) return { real: typed, passed: [] };
   const isOnNfs = refreshes && (await nfsTest());
-  const real = isOnNfs ? undefined : await fs.realpath(typed).catch(() => {});
-  const passed = [];
-  let [at, left] = ["", []];
+  const real = isOnNfs || from ? undefined : await fs.realpath(typed).catch(() => {});
+  const [passed, drawn] = [[], []];
+  let [at, left] = [from, []];
   const turnTo = (target) => {
     const { root } = path.parse(target);
     [at, left] = [root || at, [...target.slice(root.length).split(path.sep), ...left]];
@@ -85,13 +85,14 @@ async function follow(typed, { refreshes = false } = {}) {
     if (isOnNfs && isOnNfs(at)) await openOnce(at).then(() => fs.link("/proc", next).catch(() => {}));
     const target = links < LINKS_MAX && (await fs.readlink(next).catch(() => {}));
     if (name === ".." && DRAWN_NAME.test(path.basename(at))) passed.push(at);
+    if (DRAWN_NAME.test(name)) drawn.push(next);
     if (target) {
       links++;
       passed.push(next);
       turnTo(target);
     } else at = next;
   }
-  return { real: real ?? at, passed };
+  return { real: real ?? at, passed, drawn };
 }
 
 /** Where a rename to this path puts a thing. It replaces a link, and does not follow it. */

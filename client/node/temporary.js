@@ -12,7 +12,7 @@ const { inspect } = require("node:util");
 const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
-const { keepAs } = require("./keep_as");
+const { keepAs, linkProblem } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
 const { BUCKET_SCHEME, DRAWN_NAME, isInBucket, isMissing, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
@@ -210,6 +210,8 @@ class Block {
       .then(() => void (this.isKept = true))
       .finally(() => (this.#keeping = undefined));
     await confirmed(this.#keeping, timeoutMs, location);
+    const problem = !isInBucket(this.place) && (await linkProblem(this, timeoutMs, true).catch(() => {}));
+    if (problem) emitWarning(problem);
   }
 
   async #keepByLease() {

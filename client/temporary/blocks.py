@@ -73,6 +73,7 @@ STILL_OPEN = (
     "is still open for writing, so a receiver may get only a part. To flush it, all objects of this process are "
     "searched, which takes about 0.1 s for each million; close it before hand_over"
 )
+AVOID_LINK = "copy what it needs, or make a link within the folder relative"
 NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
@@ -220,8 +221,21 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _keep_and_look(self, timeout: float | None) -> None:
         await self._run(self._keep(timeout))
-        if self._block is None and places.is_missing(self._entered_place()):  # nothing protected it until now
+        place = self._entered_place()
+        if self._block is None and places.is_missing(place):  # nothing protected it until now
             raise Gone(f"{self} was removed before it was kept", reason="GONE")
+        with suppress(OSError, RuntimeError):  # it is kept, so no failure of this look counts
+            may_have_links = not places.is_in_bucket(place) and (self.path.is_dir() or self.path.is_symlink())
+            if may_have_links and (problem := await self._link_problem(timeout, stays=True)):
+                logger.warning("%s", problem)
+
+    async def _link_problem(self, timeout: float | None, *, stays: bool) -> str:
+        for name, link in (await self._on_disk(results.drawn_behind_links, self.path, stays)).items():
+            with suppress(GarbageTruckError):
+                if (await self._run(self._leasing.find_owner(places.place_of(str(name)), "", "", timeout))).is_kept:
+                    continue
+            return f"{link} is a link to or through the temporary {name}; {AVOID_LINK}"
+        return ""
 
     async def _keep(self, timeout: float | None) -> None:
         if self._is_kept:
@@ -286,6 +300,7 @@ class Temporary(ShortTracebacks, ABC):
             mode=mode,
             record_keep=lambda: self._run(self._leasing.keep(named, "", timeout, is_destination=True)),
             is_alone=partial(self._is_alone, timeout),
+            link_problem=partial(self._link_problem, timeout, stays=False),
             require_lease=partial(self._require_lease, "keep_as"),
             temp_file=partial(self._temp_file, timeout=timeout),
             on_disk=self._on_disk,

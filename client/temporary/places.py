@@ -134,22 +134,12 @@ def without_waiting(path: str, flags: int) -> int:
 
 def places_on_the_way(typed: str) -> Iterator[Place]:
     """What a path needs besides its end, and may be temporary: the links in it, and the folders that `..` leaves."""
-    if typed.startswith(BUCKET_SCHEME):
-        return
-    at, left, links = Path(), list(reversed(Path(typed).parts)), 0
-    while left and links < nfs.LINKS_MAX:
-        passed = at if left[-1] == ".." else at / left[-1]
-        if left.pop() == "..":
-            at = at.parent
-            if DRAWN_NAME.search(passed.name):
-                yield place_of(str(passed))
-        elif os.path.islink(passed):  # noqa: PTH114 - never raises
-            left += reversed(passed.readlink().parts)
-            links += 1
-            if (place := place_of(str(passed))).root or DRAWN_NAME.search(f"{place.path} {place.mount}"):
+    for step in () if typed.startswith(BUCKET_SCHEME) else nfs.steps_of(Path(typed), Path()):
+        if step.name == ".." and DRAWN_NAME.search(step.parent.name):
+            yield place_of(str(step.parent))
+        elif os.path.islink(step):  # noqa: PTH114, SIM102 - never raises
+            if (place := place_of(str(step))).root or DRAWN_NAME.search(f"{place.path} {place.mount}"):
                 yield place
-        else:
-            at = passed
 
 
 def is_in_bucket(place: Place) -> bool:

@@ -16,10 +16,12 @@ import struct
 from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, nullcontext, suppress
+from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
 from garbagetruck.base.mounts import mount_id
+from garbagetruck.base.nfs import steps_of
 from garbagetruck.base.platforms import fcntl
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
@@ -28,6 +30,7 @@ from garbagetruck.client.temporary import places
 PERMISSIONS = 0o777
 """What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
 BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+LOOK_ENTRIES_MAX = 100_000
 FEW_DESCRIPTORS = 256
 LOCK = struct.Struct("h30x")
 _LOCKED: deque[ExitStack] = deque(maxlen=16)
@@ -113,16 +116,14 @@ def flush(descriptors: Collection[int]) -> None:
         os.fsync(each)
 
 
-def check_whole(source: Path) -> None:
-    """Refuse a result that would lack what is still in the program's buffers, or what only a link brings in."""
-    for file in descriptors_writing(source).values():
-        raise invalid("keep_as", f"{file} is still open for writing; close it first")
-    for folder, folders, files in os.walk(source):
-        for link in filter(Path.is_symlink, (Path(folder, name) for name in (*folders, *files))):
-            end = os.path.normpath(link.parent.relative_to(source) / link.readlink())
-            if end.startswith(("/", "../")) and DRAWN_NAME.search(end):
-                remedy = "copy that into the folder, or make a link within the folder relative"
-                raise invalid("keep_as", f"{link} is a link to {end}, which is named as a temporary thing; {remedy}")
+def drawn_behind_links(thing: Path, stays: bool) -> dict[Path, Path]:
+    """The names of temporary things that its links need, each with such a link. A rename takes its own name away."""
+    real, found = thing.parent.resolve() / thing.name, {}
+    for link, mode in islice(_within(real), LOOK_ENTRIES_MAX if stays else None):
+        for step in steps_of(Path(link.name), link.parent) if stat.S_ISLNK(mode) else ():
+            if DRAWN_NAME.search(step.name) and real not in step.parents and not (stays and real.is_relative_to(step)):
+                found[step] = link
+    return found
 
 
 def copy(source: Path, into: BinaryIO) -> None:

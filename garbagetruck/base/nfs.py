@@ -4,6 +4,7 @@ Linux has no call for that, so these functions make calls that change nothing, b
 """
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -40,22 +41,27 @@ def is_exported(real: str) -> bool:
     return any(Path(real).is_relative_to(point) for point, _ in mounts.rows(EXPORTS, 0))
 
 
+def steps_of(path: Path, at: Path) -> Iterator[Path]:
+    """Each name that the kernel looks up for a path, also behind links, joined to its real folder. It may be `..`."""
+    left, links = [*reversed(path.parts)], 0
+    while left and links < LINKS_MAX:
+        yield (step := at / left.pop())
+        if os.path.islink(step):  # noqa: PTH114 - never raises
+            left += reversed(step.readlink().parts)
+            links += 1
+        else:
+            at = at.parent if step.name == ".." else step
+
+
 def refresh_path(path: str | Path, *, is_polling: bool = False) -> None:
     """Ask the server about each name on the way of an absolute path, also behind links and if it was cached as missing.
 
     `is_polling` only asks whether each folder has changed, which misses a second change within one tick of its clock.
     """
-    at, left, links = Path("/"), [*reversed(Path(path).parts)], 0
     with suppress(OSError):
-        while IS_LINUX and left and links < LINKS_MAX:
-            here = Path(os.path.normpath(at / left.pop()))
-            if is_nfs(at.stat().st_dev):
+        for step in steps_of(Path(path), Path("/")) if IS_LINUX else ():
+            if is_nfs(step.parent.stat().st_dev):
                 with suppress(PermissionError):  # the kernel asks before it refuses
-                    os.close(os.open(at, os.O_RDONLY | os.O_DIRECTORY))
+                    os.close(os.open(step.parent, os.O_RDONLY | os.O_DIRECTORY))
                 if not is_polling:
-                    refresh_name(here)
-            if here.is_symlink():
-                left += reversed(here.readlink().parts)
-                links += 1
-            else:
-                at = here
+                    refresh_name(os.path.normpath(step))
