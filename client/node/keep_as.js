@@ -50,7 +50,8 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   if (isInBucket(block.place) || typed.startsWith(places.BUCKET_SCHEME)) {
     throw invalid("keepAs", `${NO_BUCKET}, or keep() it where it is`);
   }
-  const { place, named } = await places.placeOfName(typed);
+  await places.follow(typed, { refreshes: true });
+  const place = await block.leasing.inKnownRoot(await places.placeOf(await places.realName(typed)));
   const [source, destination] = [block.place, place].map(locationOf);
   if (block.renamedTo === destination && (await places.isMissing(block.place))) return;
   block.requireThing("keepAs");
@@ -66,6 +67,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
   const broken = isFolder && (await linkProblem(block, timeoutMs, false));
   if (broken) throw invalid("keepAs", broken);
+  const named = await places.spelledLike(place, typed);
   if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);

@@ -5,6 +5,7 @@
 "use strict";
 
 const { randomInt } = require("node:crypto");
+const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
@@ -33,7 +34,7 @@ class Leasing {
   /** The answers of FindFolder, each with the place that was `asked` for, and the promise of its new files' `owner`. */
   #folders = new Map();
   #findFolder = shared(async (key, location, forFolders) => {
-    const asked = location ? await places.placeOf(location) : undefined;
+    const asked = location ? await this.inKnownRoot(await places.placeOf(location)) : undefined;
     const folder = { ...(await this.call("FindFolder", { place: asked, forFolders })), asked };
     const foreign = await places.clusterProblem(folder.place, folder.header.clusterId);
     if (foreign) throw invalid("dir", foreign);
@@ -148,6 +149,25 @@ class Leasing {
     return place;
   }
 
+  /**
+   * The place in the outermost root that the cluster knows. The marks within that one are only copies.
+   * The nodes take any worker's marks for true, and any user can put some into /tmp. So those need an owner or a keep.
+   */
+  async inKnownRoot(place) {
+    const { dir, base } = path.parse(place.root);
+    let outer = base && !places.isInBucket(place) && (await places.placeOf(dir).catch(() => {}));
+    if (!outer?.root) return place;
+    outer = await this.inKnownRoot({ ...outer, path: path.posix.join(outer.path, base, place.path) });
+    try {
+      const found = await this.call("FindOwner", { place: outer });
+      const isTrue = !outer.host || found.resource || found.isKept;
+      return isTrue && !(await places.sightProblem(found.place, outer)) ? outer : place;
+    } catch (error) {
+      if (error.kind !== "refused") throw error;
+      return error.reason === "INVALID_ARGUMENT" ? place : outer; // else the cluster knows what is there
+    }
+  }
+
   /** Protect `location` and the way to it, or the thing of the block's ticket. Returns the thing's place. */
   async find(block, location) {
     if (block.ticket) return this.#protect(block);
@@ -162,6 +182,7 @@ class Leasing {
   /** Lease the owner of a place, or of the ticket's thing, if it has one. */
   async #protect(block, asked) {
     const { ticket } = block;
+    asked &&= await this.inKnownRoot(asked);
     for (let looks = 1; ; looks++) {
       const wasMissing = asked && (await places.isMissing(asked)); // what appears later may have an owner
       const found = await this.call("FindOwner", { place: asked, ticket });

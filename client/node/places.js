@@ -100,13 +100,11 @@ async function realName(typed) {
   return path.join((await follow(path.dirname(typed))).real, path.basename(typed));
 }
 
-/** The `place` of `realName`. `named` has its root as the program has typed it, so that a keep is named so. */
-async function placeOfName(typed) {
-  await follow(typed, { refreshes: true });
-  const place = await placeOf(await realName(typed));
+/** The place with its root as the program has typed it, so that a keep is named as the program knows it. */
+async function spelledLike(place, typed) {
   const plain = path.resolve(typed);
   const root = place.root && plain.endsWith(`/${place.path}`) && plain.slice(0, -place.path.length - 1);
-  return { place, named: root && (await follow(root)).real === place.root ? { ...place, root } : place };
+  return { ...place, root: root && (await follow(root)).real === place.root ? root : place.root };
 }
 
 /** `location` has no links, except as its last name. A bind mount is followed to where this process sees more. */
@@ -342,6 +340,6 @@ async function createLikeParent(folder) {
 
 module.exports = {
   BUCKET_SCHEME, DRAWN_NAME, SET_GROUP, accessProblem, asTyped, cleanerProblem, clusterProblem, create, follow,
-  ignoring, isInBucket, isMissing, isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, placeOfName,
-  realName, refreshed, seenRoot, sightProblem, upwards, withParents,
+  ignoring, isInBucket, isMissing, isNameGone, isThere, locationOf, nearest, ownerOfNewFiles, placeOf, realName,
+  refreshed, seenRoot, sightProblem, spelledLike, upwards, withParents,
 };

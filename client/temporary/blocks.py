@@ -286,7 +286,7 @@ class Temporary(ShortTracebacks, ABC):
         return Path(typed)
 
     async def _keep_as(self, call: Call, typed: Path, mode: int | None, timeout: float | None) -> None:
-        destination = places.place_of_name(typed)
+        destination = await self._in_known_root(places.place_of_name(typed))
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return
         self._require_thing("keep_as")
@@ -469,6 +469,9 @@ class Temporary(ShortTracebacks, ABC):
         connection = self._leasing.caller.connection
         return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
 
+    async def _in_known_root(self, place: Place) -> Place:
+        return await places.in_known_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
+
     async def _on_disk(self, work: Callable[..., T], *arguments: object) -> T:
         """Do something that may take long, without stopping the program's loop. Its threads end with the main one."""
         has_threads = self._is_awaited() and threading.main_thread().is_alive()
@@ -633,7 +636,7 @@ class New(Temporary):
                 await self._make(known)
                 return
         self._leasing.folders.pop(key, None)
-        asked = places.place_of(location) if location else None
+        asked = await self._in_known_root(places.place_of(location)) if location else None
         closed = partial(
             places.access_problem, for_folders=self._is_folder, access=self._leasing.caller.connection.access
         )
@@ -693,7 +696,7 @@ class Existing(Temporary):
 
     async def _protect(self, asked: Place | None) -> None:
         """Lease the owner of a place, or of the ticket's thing, if it has one."""
-        passed = len(self._held)
+        passed, asked = len(self._held), asked and await self._in_known_root(asked)
         for looks_left in reversed(range(LOOK_UPS_MAX)):
             was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
             found = await self._run(self._leasing.find_owner(asked, self._ticket))

@@ -10,7 +10,7 @@ import shlex
 import stat
 import sys
 import tempfile
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from copy import copy
 from importlib import import_module
@@ -23,8 +23,8 @@ from garbagetruck.base.in_use import Lock
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME, CLUSTER_FILE, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
-from garbagetruck.client.errors import InvalidArgument, invalid
-from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
+from garbagetruck.client.errors import Gone, InvalidArgument, PermissionDenied, PreconditionFailed, invalid
+from garbagetruck.v1.temporary_pb2 import FindFolderResponse, FindOwnerResponse, Place
 
 Location = str | os.PathLike[str]
 """A path, or a URL that begins with `s3://` or `file://`."""
@@ -79,6 +79,24 @@ def place_of(location: str) -> Place:
             mount.is_whole or mount.point == "/"
         ):
             place.mount, place.mount_point = printable(named), printable(mount.point)
+    return place
+
+
+async def in_known_root(place: Place, find_owner: Callable[[Place], Awaitable[FindOwnerResponse]]) -> Place:
+    """The place in the outermost root that the cluster knows. The marks within that one are only copies.
+
+    The nodes take any worker's marks for true, and any user can put some into /tmp. So those need an owner or a keep.
+    """
+    root = Path(place.root)
+    with suppress(InvalidArgument):
+        if root.name and not is_in_bucket(place) and (outer := place_of(str(root.parent))).root:
+            outer.path = Path(outer.path, root.name, place.path).as_posix()
+            outer = await in_known_root(outer, find_owner)
+            with suppress(PermissionDenied, PreconditionFailed, Gone):  # the cluster knows what is there
+                found = await find_owner(outer)
+                if sight_problem(found.place, outer) or (outer.host and not (found.resource or found.is_kept)):
+                    return place
+            return outer
     return place
 
 
