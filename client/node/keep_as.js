@@ -20,7 +20,7 @@ const places = require("./places");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
-const OWNER_WRITES = 0o200;
+const [OWNER_WRITES, ANYBODY_WRITES] = [0o200, 0o2];
 const DESCRIPTORS = "/proc/self/fd";
 const DESCRIPTORS_AT_ONCE = 100;
 const LOOK_ENTRIES_MAX = 100_000;
@@ -73,7 +73,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
   const problem = foreign || (await places.sightProblem(kept.place, place));
   if (problem) throw invalid("path", problem);
-  if (isAlone) await prepare(source, destination, mode);
+  if (isAlone) await prepare(source, source, destination, mode);
   // The disk may take long, so the cluster is asked again right before the rename.
   if (isAlone && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
   else if (isFolder) throw sharedFolder(source);
@@ -166,7 +166,7 @@ async function copy(block, place, mode, timeoutMs) {
       const file = made && locationOf(made);
       if (!file || !(await canRename(file, destination))) continue;
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
-      await prepare(file, destination, mode);
+      await prepare(file, source, destination, mode);
       return await rename(block, file, place);
     } finally {
       await leasing.end(inner).catch(() => {}); // a file that got its name does not depend on that lease any more
@@ -176,18 +176,23 @@ async function copy(block, place, mode, timeoutMs) {
   throw invalid("keepAs", [problem, ...problems.slice(-1)].join(": "));
 }
 
-/** Give the result the mode and group that it has to have at the destination, and write it to the disk. */
-async function prepare(result, destination, mode) {
-  const [own, parent] = [await fs.stat(result), await nearest(path.dirname(destination))];
+/** Give the result the owner, group and mode that it has to have at the destination, and write it to the disk. */
+async function prepare(result, source, destination, mode) {
+  const [own, like, parent] = [await fs.stat(result), await fs.stat(source), await nearest(path.dirname(destination))];
   const replaced = await fs.stat(destination).catch(ignoring("ENOENT"));
-  const { gid } = replaced ?? (parent.mode & SET_GROUP ? parent : own);
-  if (gid !== own.gid) await fs.chown(result, -1, gid).catch(ignoring(...NOT_ALLOWED));
-  const tolerated = mode === undefined || mode === null ? NOT_ALLOWED : []; // some storage sets all modes itself
+  const { gid } = replaced ?? (parent.mode & SET_GROUP ? parent : own.uid === 0 ? like : own);
+  const hasMode = mode !== undefined && mode !== null;
+  const { uid } = hasMode && parent.mode & ANYBODY_WRITES ? like : (replaced ?? like); // any user may have come first
+  if (gid !== own.gid) await fs.chown(result, -1, gid).catch(() => {});
   mode ??= replaced ? replaced.mode & PERMISSIONS : (own.isDirectory() ? 0o777 : 0o666) & ~(await umask());
   for await (const each of own.isDirectory() ? within(result) : []) { // what cannot be opened cannot be synced
     if (each.isDirectory() || each.isFile()) await sync(each.file).catch(ignoring(...NOT_ALLOWED));
   }
-  await sync(result, mode | (own.isDirectory() ? own.mode & SET_GROUP : 0), tolerated);
+  await sync(result, async (file) => {
+    const tolerated = hasMode ? [] : NOT_ALLOWED; // some storage sets all modes itself
+    await file.chmod(mode | (own.isDirectory() ? own.mode & SET_GROUP : 0)).catch(ignoring(...tolerated));
+    if (uid !== own.uid) await file.chown(uid, -1).catch(() => {}); // only root may. It is last, because it ends setuid
+  });
 }
 
 /** Linux tells it. Elsewhere Node.js has to set it for a moment. */
@@ -196,13 +201,13 @@ async function umask() {
   return told ? parseInt(told[1], 8) : process.umask();
 }
 
-/** The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write. */
-async function sync(name, mode, tolerated) {
+/** `change` gets the open file, since its new mode may forbid opening it. Windows syncs only what it may write. */
+async function sync(name, change) {
   const isWindows = process.platform === "win32";
   if (isWindows && (await fs.stat(name)).isDirectory()) return;
   const file = await fs.open(name, isWindows ? "r+" : "r");
   try {
-    if (mode !== undefined) await file.chmod(mode).catch(ignoring(...tolerated));
+    await change?.(file);
     await file.sync();
   } finally {
     await file.close();

@@ -59,7 +59,7 @@ class KeepAs:
         if problem := foreign or places.sight_problem(kept.place, self.destination):
             raise invalid("path", problem)
         if is_alone:
-            await self.on_disk(results.prepare, source, destination, self.mode)
+            await self.on_disk(results.prepare, source, source, destination, self.mode)
         if is_alone and await self.is_alone():  # the disk may take long, so the cluster is asked again
             await self._rename(source, self.note_rename)
         elif is_folder:
@@ -90,7 +90,7 @@ class KeepAs:
                     continue
                 if results.is_on_same_mount(copy, destination):
                     await self.on_disk(results.copy, source, copy.open("r+b"))
-                    await self.on_disk(results.prepare, copy, destination, self.mode)
+                    await self.on_disk(results.prepare, copy, source, destination, self.mode)
                     return await self._rename(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))

@@ -132,27 +132,29 @@ def copy(source: Path, into: BinaryIO) -> None:
         shutil.copyfileobj(file, into)
 
 
-def prepare(result: Path, destination: Path, mode: int | None) -> None:
-    """Give the result the mode and group that it has to have at the destination, and write it to the disk."""
-    own, parent = result.stat(), places.nearest(destination.parent).stat()
-    is_folder = stat.S_ISDIR(own.st_mode)
-    gid, usual = parent.st_gid if parent.st_mode & stat.S_ISGID else own.st_gid, 0o777 if is_folder else 0o666
+def prepare(result: Path, source: Path, destination: Path, mode: int | None) -> None:
+    """Give the result the owner, group and mode that it has to have at the destination, and write it to the disk."""
+    own, like, parent = result.stat(), source.stat(), places.nearest(destination.parent).stat()
+    is_folder, uid = stat.S_ISDIR(own.st_mode), like.st_uid
+    gid = (parent if parent.st_mode & stat.S_ISGID else like if own.st_uid == 0 else own).st_gid
     try:
         replaced = destination.stat()
         gid, usual = replaced.st_gid, replaced.st_mode & PERMISSIONS
+        if mode is None or not parent.st_mode & stat.S_IWOTH:  # or any user could get round `mode` by coming first
+            uid = replaced.st_uid
     except FileNotFoundError:
-        usual &= ~_umask()
+        usual = (0o777 if is_folder else 0o666) & ~_umask()
     if gid != own.st_gid:
-        with suppress(PermissionError):
+        with suppress(OSError):
             os.chown(result, -1, gid)
     for each, kind in reversed([*_within(result)]) if is_folder else ():
         if stat.S_ISREG(kind) or stat.S_ISDIR(kind):
             sync(each)
     wanted = (usual if mode is None else mode) | (own.st_mode & stat.S_ISGID if is_folder else 0)
-    _sync(result, wanted, is_required=mode is not None)
+    _sync(result, wanted, None if uid == own.st_uid else uid, is_required=mode is not None)
 
 
-def _sync(path: Path, mode: int | None = None, *, is_required: bool = False) -> None:
+def _sync(path: Path, mode: int | None = None, uid: int | None = None, *, is_required: bool = False) -> None:
     """The mode is set after the file is opened, since it may forbid that. Windows syncs only what it may write."""
     if os.name == "nt" and path.is_dir():
         return
@@ -161,6 +163,9 @@ def _sync(path: Path, mode: int | None = None, *, is_required: bool = False) -> 
         if mode is not None:
             with suppress(*() if is_required else (PermissionError,)):  # some storage sets all modes itself
                 path.chmod(mode)
+        if uid is not None:
+            with suppress(OSError):  # only root may. It comes last, because it ends setuid
+                os.fchown(descriptor, uid, -1)
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
