@@ -23,6 +23,7 @@ const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, 
 const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
+const NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it";
 const USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own handOver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
 const KEEP_TOO_OLD = "keepAs, and keep() without a lease, need version 0.5 on every node; upgrade the cluster";
@@ -102,6 +103,18 @@ class Leasing {
     const repetition = { place, ticket, earlierToken: answer.token };
     if (answer.token) this.thread.post("noteKeep", [places.locationOf(answer.place), repetition]);
     return answer;
+  }
+
+  /** Only warn if the keep cannot be recorded, and no lease owns the thing. */
+  async keepIfPossible(place, ticket) {
+    await this.keep({ place, ticket }).catch(async (error) => {
+      if (error.metadata?.leased !== "no") {
+        if (!/^(PERMISSION_DENIED|FEATURE_NOT_(BUILT|ENABLED))$/.test(error.reason)) throw error;
+        const found = await this.call("FindOwner", ticket ? { ticket } : { place }); // older nodes
+        if (found.resource || found.doubt || places.DRAWN_NAME.test(place.mount)) throw error;
+      }
+      this.warnOnce(`keep ${error.reason}`, `${places.locationOf(place)} ${NOT_RECORDED}: ${error.message}`);
+    });
   }
 
   warnOnce(subject, text) {

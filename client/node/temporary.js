@@ -14,7 +14,7 @@ const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments"
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
 const { keepAs, linkProblem } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
-const { BUCKET_SCHEME, DRAWN_NAME, isInBucket, isMissing, isThere, locationOf } = require("./places");
+const { BUCKET_SCHEME, isInBucket, isMissing, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
@@ -223,12 +223,7 @@ class Block {
 
   async #keepByTarget() {
     const { place, ticket } = this;
-    try {
-      if (place.root || place.mount) await this.leasing.keep({ place, ticket });
-    } catch (error) {
-      // An older node admits a ticket, or a drawn name, without an owner only if it is kept.
-      if (error.reason !== "FEATURE_NOT_BUILT" || !(ticket || DRAWN_NAME.test(place.path))) throw error;
-    }
+    if (place.root || place.mount) await this.leasing.keepIfPossible(place, ticket);
     if (!(await isMissing(place))) return; // nothing protected it until now
     throw new GarbageTruckError("refused", `${locationOf(place)} was removed before it was kept`, { reason: "GONE" });
   }

@@ -25,13 +25,12 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, cast
 from typing_extensions import override
 
 from garbagetruck.base.in_use import Lock
-from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME, TICKET_PREFIX
+from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
 from garbagetruck.client.connection.caller import seconds
 from garbagetruck.client.connection.portal import CANNOT_WAIT
 from garbagetruck.client.connection.process import is_forked, may_wait
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
-    FeatureNotBuilt,
     GarbageTruckError,
     Gone,
     InvalidArgument,
@@ -210,8 +209,8 @@ class Temporary(ShortTracebacks, ABC):
     def keep(self, *, timeout: float | None = None) -> None:
         """Make it permanent, whatever the block does afterwards. This waits through any outage, or for `timeout`.
 
-        Raises `InvalidArgument` for a part of a leased folder, and where no keep can be recorded although it may lie in
-        a root. Raises `LeaseLost` if it may have been deleted.
+        Raises `InvalidArgument` for a part of a leased folder, and `LeaseLost` if it may have been deleted. Where no
+        keep can be recorded, it raises if a lease may own the thing, and else warns.
         """
         self._require_thing("keep")
         with self._calls.add("keep") as call:
@@ -245,11 +244,7 @@ class Temporary(ShortTracebacks, ABC):
             self._block.note_place(place)
             await self._keep_by_lease(self._block.lease, timeout)
         elif place.root or place.mount:
-            try:
-                await self._leasing.keep(place, self._ticket, timeout)
-            except FeatureNotBuilt:  # such a node admits a ticket, or a drawn name, without an owner only if it is kept
-                if not self._ticket and not DRAWN_NAME.search(place.path):
-                    raise
+            await self._leasing.keep_if_possible(place, self._ticket, timeout)
 
     async def _keep_by_lease(self, lease: Lease, timeout: float | None) -> None:
         if lease.lost.is_set():

@@ -11,7 +11,7 @@ from copy import copy
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
-from garbagetruck.base.roots import TEMPORARY_HOLDER
+from garbagetruck.base.roots import DRAWN_NAME, TEMPORARY_HOLDER
 from garbagetruck.client.calls.keeps import PASSING, Kept
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection import CallBackoff, Reply
@@ -22,6 +22,7 @@ from garbagetruck.client.errors import (
     GarbageTruckError,
     Gone,
     LeaseLost,
+    PermissionDenied,
     Refused,
     SessionEnded,
     SessionLost,
@@ -60,6 +61,7 @@ UNWANTED_TICKET_MS = 60_000
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every node; upgrade the cluster"
+NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The cluster answers, so waiting may never end."""
 WARNINGS_REMEMBERED_MAX = 1_024
@@ -203,6 +205,19 @@ class Leasing:
             key = (self.caller.namespace, places.location_of(answer.place))
             self._leases.keeps.note(key, Kept(request.holder, answer.token, ticket=ticket, place=place))
         return answer
+
+    async def keep_if_possible(self, place: Place, ticket: str, timeout: float | None) -> None:
+        """Only warn if the keep cannot be recorded, and no lease owns the thing."""
+        try:
+            await self.keep(place, ticket, timeout)
+        except Refused as error:
+            if error.metadata.get("leased") != "no":
+                if not isinstance(error, PermissionDenied | FeatureNotBuilt | FeatureNotEnabled):
+                    raise
+                found = await self.find_owner(None if ticket else place, ticket, timeout=timeout)  # older nodes
+                if found.resource or found.doubt or DRAWN_NAME.search(place.mount):
+                    raise
+            self.warn_once(f"keep {error.reason}", f"{places.location_of(place)} {NOT_RECORDED}: {error.message}")
 
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
         request.holder = await self._holder()

@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine.model import (
     worker_prefix,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.standings import Standing
 from garbagetruck.cluster.store_comparison import Sights
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 
@@ -40,6 +41,8 @@ ANY_NAME = "x"
 """Stands for the name of a thing that is still to be made."""
 BUCKET_TARGETS = "s3:/"
 PLAIN_BUCKET = re.compile(r"(?!.*\.s3[.-])[a-z0-9._-]+")
+MOUNT_DEVICE = re.compile(r"^/dev/[^[]*|^[^/]+|[\[\]]")
+"""All but the folder in `Place.mount`, such as `/dev/sda[/folder]` or `server:/folder`."""
 WORKERS_KNOWN_S = 1.0
 """How long a node relies on the leader's word that a worker has the root that clients see."""
 HOSTS_KNOWN_MAX = 10_000
@@ -228,6 +231,21 @@ def may_hide_root(call: Call, mount_point: str) -> bool:
     paths = [each for _, root in _roots(call) for each in (root.location, root.real) if each.startswith("/")]
     has_root = any(each.startswith(f"{mount_point}/") for each in paths)
     return not has_root and bool(paths or call.node.cleanups.per_host_handlers())
+
+
+def may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
+    """For a path in such a mount. In a root, the path on its file system would have the root's end, then its own."""
+    folder = MOUNT_DEVICE.sub("", place.mount).rstrip("/")
+    if not folder or not place.path.startswith(place.mount_point):
+        return True
+    names = f"{folder}{place.path.removeprefix(place.mount_point)}".split("/")
+    for handler, root in _roots(call):
+        for count in range(1, len(names)) if root.real else ():
+            cleanup = Match(handler, root, "/".join(names[count:])).completed(call)
+            is_known = call.node.machine.standings([cleanup]) != [Standing.UNTRACKED]
+            if is_known or (count > 1 and root.real.endswith("/".join(names[:count]))):
+                return True
+    return False
 
 
 # -- The root of a new thing -------------------------------------------------------------------------------------------

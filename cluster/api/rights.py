@@ -171,8 +171,8 @@ class Rights:
         where = f'namespace "{namespace}"' if namespace else "the cluster"
         self.deny(f"{verb or 'see'} {what} in {where}", allowed)
 
-    def deny(self, action: str, allowed: tuple[str, ...]) -> None:
-        self.refuse(f'grant "{self.grant.name}" may not {action} (it may: {", ".join(allowed) or "none"})')
+    def deny(self, action: str, allowed: tuple[str, ...], **details: Any) -> None:
+        self.refuse(f'grant "{self.grant.name}" may not {action} (it may: {", ".join(allowed) or "none"})', **details)
 
     def refuse(self, message: str, reason: str = "PERMISSION_DENIED", **details: Any) -> None:
         """Count a refusal, once for each request, and raise it if access is enforced."""

@@ -12,6 +12,7 @@ Invariants:
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -37,6 +38,8 @@ OBSERVE_SHARE = 0.5
 """The share of its time that a call may spend on asking a bucket."""
 KEEP_TRIES_MAX = 3
 """How often a keep looks for the owner, if that changes between the look and the operation."""
+NOT_LEASED: dict[str, Any] = {"leased": "no"}
+"""The metadata of a refused keep whose thing no lease owns. A client then only warns."""
 
 Naming = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_pb2.HandOverRequest
 """The requests that name a thing by its place or a ticket."""
@@ -361,7 +364,8 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             return temporary_pb2.KeepResponse(place=thing.place)
         if not may_keep:
             allowed = call.rights.grant.explained or call.rights.grant.cleanups
-            call.rights.deny(f"keep {location}, which takes the right to have it deleted", allowed)
+            details = {} if request.is_destination or request.earlier_token or _doubt(call, thing) else NOT_LEASED
+            call.rights.deny(f"keep {location}, which takes the right to have it deleted", allowed, **details)
         if not machine.features.target_keeps:
             why = f"a keep without a lease needs feature level {Features.target_keeps.level}; upgrade every node first"
             raise errors.of_refusal(Refused(Reason.FEATURE_NOT_ENABLED, why))
@@ -403,7 +407,9 @@ async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place
     elif doubt := _hidden_root(call, place):
         what = "put anything there" if request.is_destination else "keep it"
         remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"
-        raise errors.invalid("place", f"{place.path} cannot be kept: {doubt}; {remedy}")
+        details = {} if places.may_be_leased(call, place) else NOT_LEASED
+        message = f"place: {place.path} cannot be kept: {doubt}; {remedy}"
+        raise errors.of_reason("INVALID_ARGUMENT", message, field="place", **details)
 
 
 def explained(refusal: Outcome, location: str) -> Outcome:
