@@ -98,6 +98,9 @@ class Grant:
     def may_clean(self, target: str) -> bool:
         return ALL in self.cleanups or _within(target, self.cleanups) or _within(target, self.spelled)
 
+    def may_scan(self, target: str) -> bool:
+        return self.covers("") or self.may_clean(target)
+
     def owns(self, namespace: str, holder: str) -> bool:
         return _matches(holder, self.holders) and not (self.longer and self.yields_to(namespace, holder))
 

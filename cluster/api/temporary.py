@@ -134,7 +134,7 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     machine, thing = call.node.machine, await _find(call, request)
     cleanup, doubt = thing.cleanup if thing.ownership.owner is None else None, ""
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
-        if request.ticket or call.rights.sight.covers("") or call.rights.sight.may_clean(cleanup.target):
+        if request.ticket or call.rights.sight.may_scan(cleanup.target):
             await _require_in_bucket(call, thing.place, cleanup)
             thing = await _find(call, request)  # somebody may have leased and written it meanwhile
         elif not thing.ownership.is_kept:
@@ -215,14 +215,15 @@ async def _find(call: Call, request: Naming) -> _Thing:
     """The caller may go on from the same view, until it awaits something else."""
     await _begin(call, request)
     if not request.ticket:
-        return _leasable(call, _look_up(call, request.place))
+        _hide_other_tenants(call, thing := _match(call, request.place))
+        return _leasable(call, _usable(call, request.place, thing))
     place, lease = tickets.place_of(call, request.ticket), tickets.lease_of(call, request.ticket)
     is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
-    if is_in_block and _is_leased_by_caller(call, thing := _look_up(call, place)):
-        return thing  # the block may have outlived its ticket
+    if is_in_block and _is_leased_by_caller(call, thing := _match(call, place)):
+        return _usable(call, place, thing)  # the block may have outlived its ticket
     if lease is None:
         raise await _unknown_ticket(call, place)
-    thing, is_for_permanent = _look_up(call, place), lease.resource.startswith(PERMANENT)
+    thing, is_for_permanent = _usable(call, place, _match(call, place)), lease.resource.startswith(PERMANENT)
     owner = thing.ownership.owner
     if owner is not None and tickets.is_for(lease, owner):
         return thing
@@ -263,7 +264,7 @@ async def _may_lack_ticket(call: Call, thing: _Thing) -> bool:
     machine, found, sight = call.node.machine, thing.ownership, call.rights.sight
     if thing.cleanup is None:
         return True
-    if not (DRAWN_NAME.search(thing.place.path) or sight.covers("") or sight.may_clean(thing.cleanup.target)):
+    if not (DRAWN_NAME.search(thing.place.path) or sight.may_scan(thing.cleanup.target)):
         return True
     if (owner := found.owner) is None:
         is_settled = found.is_kept
@@ -303,12 +304,21 @@ def _without_owner(thing: _Thing) -> _Thing:
 def _is_leased_by_caller(call: Call, thing: _Thing) -> bool:
     machine, owner = call.node.machine, thing.ownership.owner
     leases = (machine.lease(each, machine.clock_ms) for each in (owner.leases if owner else ()))
-    return any(each is not None and call.rights.owns(each.holder) for each in leases)
+    return any(each and each.namespace == call.namespace and call.rights.owns(each.holder) for each in leases)
 
 
-def _look_up(call: Call, place: temporary_pb2.Place) -> _Thing:
+def _hide_other_tenants(call: Call, thing: _Thing) -> None:
+    """A leased thing has to be refused. So a kept one is, too, or the answer would tell them apart."""
+    found, grant = thing.ownership, call.rights.grant
+    if thing.cleanup and not grant.may_scan(thing.cleanup.target):
+        namespaces = call.node.machine.keepers_around(thing.cleanup.target) if found.is_kept else set()
+        namespaces |= {found.owner.namespace} if found.owner else set()
+        if namespaces and not any(map(grant.enters, namespaces)):
+            call.rights.deny(f"use {places.location_of(thing.place)}, which is another tenant's", grant.cleanups)
+
+
+def _usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _Thing:
     """The thing, if it exists as far as the state tells, and this namespace can protect it."""
-    thing = _match(call, place)
     found, location = thing.ownership, places.location_of(thing.place)
     if found.owner is None and not found.is_kept and not places.is_in_bucket(place):
         _refuse_drawn_name(call, place, place.mount if place.root else f"{place.path} {place.mount}")

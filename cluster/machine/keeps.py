@@ -126,6 +126,11 @@ def is_kept(state: State, target: str, *, besides: str = "") -> bool:
     return bool(state.keeps.rows) and any(each != besides for each in _keepers(state, _of_target(state, target).itself))
 
 
+def keepers_around(state: State, target: str) -> set[str]:
+    """The namespaces that keep the target, or a folder above it."""
+    return {name for each in (target, *containers(target)) for name in _keepers(state, _of_target(state, each).itself)}
+
+
 def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
     """Whether something within the target is kept, by a namespace other than `besides`."""
     keepers = _keepers(state, _of_target(state, target).as_folder) if state.keeps.rows else ()

@@ -650,6 +650,9 @@ class Queries:
         """Whether the cluster remembers a keep of this target."""
         return keeps.is_kept(self._state, target)
 
+    def keepers_around(self, target: str) -> set[str]:
+        return keeps.keepers_around(self._state, target)
+
     def keeps(self) -> KeepFacts:
         """The size and reach of the memory of keeps."""
         return keeps.facts(self._state)
