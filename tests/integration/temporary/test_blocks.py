@@ -422,8 +422,9 @@ def test_i14_keep_reaches_an_owner_that_came_later(node, admin):
 def test_keep_without_a_lease_needs_the_right_to_clean(node, admin):
     (path := node.files / "not-theirs").touch()
     with node.client("receiver") as receiver:
-        with receiver.use(path) as file, pytest.raises(PermissionDenied):
+        with receiver.use(path) as file:
             file.keep()
+        assert standing(admin, path) == "untracked"
         with use(path) as file:
             file.keep()
         with receiver.use(path) as file:

@@ -11,7 +11,6 @@ import pytest
 import garbagetruck
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.calls import keeps
-from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
 from garbagetruck.cluster.api.errors import invalid_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
@@ -172,6 +171,24 @@ async def test_tenant_does_not_learn_whether_an_object_exists(api, name, caplog)
     assert caplog.text.count("protects nothing") == (answers["tenant"] == {"entered"}) == (name != DRAWN)
 
 
+@pytest.mark.parametrize("method", ["FindOwner", "Keep", "HandOver"])
+async def test_tenant_does_not_learn_whether_another_keeps_or_leases(api, method):
+    await api.admin.namespaces.set("team")
+    asked = {"secret": bytes(16), "ttl_ms": 1000} if method == "HandOver" else {}
+    async with api.admin.in_namespace("team").temp_file("s3://media/theirs/") as thing:
+        call = partial(Caller(api.channel, "tenant").reason, method, place={"root": "s3://media", "path": thing.key})
+        leased = await call(**asked), await outcome(api.tenant.use(thing))
+        await thing.keep()
+    assert leased == (await call(**asked), await outcome(api.tenant.use(thing)))
+    assert leased[0] == "PERMISSION_DENIED"
+
+
+async def test_object_outside_the_cleanups_is_left_with_a_warning(api, caplog):
+    async with api.tenant.use("s3://media/theirs/named") as thing:
+        await thing.keep()
+    assert "no keep is recorded" in caplog.text
+
+
 @pytest.mark.parametrize("name", ["tenant", "named"])
 async def test_no_error_lists_the_prefixes_of_others(api, name):
     truck = getattr(api, name)
@@ -188,14 +205,14 @@ async def test_older_cluster_has_no_silence_wait_to_write_back(api):
 
 
 @pytest.mark.parametrize("feature_level", [9])
-async def test_older_cluster_keeps_only_what_has_a_lease(api):
+async def test_older_cluster_keeps_only_what_has_a_lease(api, caplog):
     api.bucket.objects.add("ours/named")
     async with api.admin.temp_file("s3://media/ours/") as file:
         await file.keep()
     async with api.admin.use(file) as kept, api.admin.use("s3://media/ours/named") as untracked:
         await kept.keep()
-        with pytest.raises(FeatureNotEnabled):
-            await untracked.keep()
+        await untracked.keep()
+    assert f"{untracked} has no lease and stays, but no keep is recorded" in caplog.text
 
 
 def restore(api, backup):
