@@ -245,7 +245,7 @@ class Stage:
             end=_kind(seen["end"]),
             was_there=seen["was_there"],
             claims=("kept",) if await self._is_kept(owner) else tuple(tickets),
-            is_there=_is_whole(Path(path)) or (os.path.lexists(path) and "damaged"),
+            is_there=_is_whole(Path(path)) or (os.path.lexists(path) and "damaged"),  # noqa: ASYNC240
             has_result=await self._is_kept(str(result)) or "unkept" if _is_whole(result) else _is_damaged(result, seen),
         )
 
