@@ -92,6 +92,8 @@ class GuardianReport(IntEnum):
     """The guardian got this signal, so it was sent to every process, as by Slurm or systemd."""
     SENT_TO_JOB = auto()
     """The process group that the command shares with a shell's job got this signal."""
+    LAST_USER = auto()
+    """Before `EXITED`, on Linux: the id of the user as whom the command has ended."""
 
 
 def now_ms() -> int:
@@ -264,6 +266,12 @@ class Guardian:
     def _reap(self) -> bool:
         """Collect the children that have ended; returns whether any is left."""
         try:
+            if (
+                IS_LINUX
+                and self._running
+                and (last := os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
+            ):
+                _report(self._line, GuardianReport.LAST_USER, last.si_uid)
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._job_watcher:
                     self._job_watcher = 0

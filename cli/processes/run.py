@@ -27,13 +27,14 @@ from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, PASSED_ON, Order
+from garbagetruck.cli.processes.run_warnings import Warnings
 from garbagetruck.cli.processes.wrapped_command import SAME_SIGNAL_S, Receiver, SignalState, WrappedCommand
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
 from garbagetruck.client.temporary import places
 
-TMPDIR_BYTES_MAX = 62
-"""A socket's path has at most 107 bytes, and Chromium adds 45 to TMPDIR."""
+LOOK_S_MIN, LOOK_S_MAX = 0.2, 60.0
+"""Between two looks for another user's process. The time doubles, because a server changes its user early."""
 NO_DEADLINE_MS = 1 << 62
 SILENT_WAIT_S = 1.0
 """A process that outlives the command is named after this time. Helpers often end a moment after their program."""
@@ -96,8 +97,8 @@ class FolderCommand(WrappedCommand):
             folder = await self._block.__aenter__()
         except OSError as error:
             raise invalid("dir", f"{error.filename} cannot be made: {error.strerror}; check its folder") from error
-        if len(os.fsencode(folder)) > TMPDIR_BYTES_MAX:
-            note(f"Warning: TMPDIR has over {TMPDIR_BYTES_MAX} bytes, too many for sockets in it; use a shorter --dir")
+        self._warnings = Warnings(folder.path)
+        self._warnings.before_start(self.argv)
         assert folder.lease is not None
         return folder.lease
 
@@ -105,10 +106,14 @@ class FolderCommand(WrappedCommand):
     async def _run_under(self, lease: Lease) -> int:
         self._in_foreground = _has_terminal()
         self._lost = lease.lost
+        looking = asyncio.create_task(self._look_for_other_users())
         try:
             code = await self._run_command(lease, NO_DEADLINE_MS)
         finally:
+            looking.cancel()
             _kill_orphans()
+        if 0 < code < guardian.NOT_EXECUTABLE and not self._loss:
+            self._warnings.after_failure(self._exit_uid)
         try:
             await self._block.__aexit__(None, None, None)
         except GarbageTruckError as error:
@@ -117,6 +122,13 @@ class FolderCommand(WrappedCommand):
             elif not self._loss:
                 raise
         return code
+
+    async def _look_for_other_users(self) -> None:
+        pause_s = LOOK_S_MIN
+        while os.geteuid() == 0 and not self._warnings.of_user:
+            await asyncio.sleep(pause_s)
+            await asyncio.to_thread(self._warnings.while_running)
+            pause_s = min(2 * pause_s, LOOK_S_MAX)
 
     @override
     def _own_variables(self, lease: Lease) -> dict[str, str]:

@@ -88,7 +88,7 @@ class WrappedCommand(ABC):
         self._in_foreground = _is_in_foreground()
         self._command: Command | None = None
         self._resource = self._loss = ""
-        self._stop_requests = 0
+        self._stop_requests = self._exit_uid = 0
         self._first_signal: asyncio.Future[int] = asyncio.Future()
         self._copies: defaultdict[int, Counter[Receiver]] = defaultdict(Counter)
 
@@ -177,6 +177,8 @@ class WrappedCommand(ABC):
                     pid = number
                 case GuardianReport.FAILED, errno:
                     raise OSError(errno, os.strerror(errno))
+                case GuardianReport.LAST_USER, uid:
+                    self._exit_uid = uid
                 case GuardianReport.EXITED, number:
                     returncode = number
                     self._on_exit(command, number)

@@ -3,6 +3,7 @@
 import itertools
 import os
 import pty
+import re
 import select
 import shlex
 import signal
@@ -21,6 +22,8 @@ from garbagetruck.cli.app import app
 from garbagetruck.cli.exits import Exit
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited, is_stopped
+from tests.programs import program
+from tests.support.users import needs_root
 from tests.support.waiting import until
 
 long = pytest.mark.long
@@ -47,12 +50,18 @@ while True:
     print(f"got-{{os.read(ours, 1)[0]}}.", flush=True)
 """
 """Prints each signal that it gets."""
+SOCKET_TEST = """
+import socket
+def test_server_answers_on_its_socket(tmp_path):
+    socket.socket(socket.AF_UNIX).bind(f"{tmp_path}/server.sock")
+"""
 
 
 @pytest.fixture(scope="module")
 def cluster():
     """Not in one of pytest's folders, whose paths are so long that `run` warns."""
     with tempfile.TemporaryDirectory(dir="/tmp") as home, LocalCluster(Path(home) / "c", nodes=1) as local:
+        Path(home).chmod(0o711)
         Line(local)("namespace set --no-brake --yes")
         yield local
 
@@ -202,6 +211,61 @@ def test_path_too_long_for_chromium_is_warned_of(bench, cluster):
     for size, warnings in (62, 0), (63, 1):
         code, out, err = bench.run("--dir", str(cluster.files / ("x" * (size - shortest - 1))), "printenv", "TMPDIR")
         assert (code, len(out.strip()), err.count("\n"), err.count("sockets")) == (0, size, warnings, warnings)
+
+
+@long
+@pytest.mark.parametrize(("argv", "is_beforehand"), [([sys.executable, "-m", "pytest"], True), (["sh", "job"], False)])
+def test_path_too_long_for_pytest_is_warned_of(bench, cluster, argv, is_beforehand):
+    (bench.home / "job").write_text(f"{sys.executable} -m pytest")
+    (bench.home / "test_it.py").write_text(SOCKET_TEST)
+    code, _, err = bench.run("--dir", str(cluster.files / ("x" * 15)), *argv)
+    assert (code, err.count("\n"), "sockets" in err) == (1, 1, True)
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="") as root:
+        assert len(root) <= int(re.search(r"at most (\d+) bytes", err)[1])
+        worker = bench.spawn(*GARBAGETRUCK, "worker", "host", "--root", root)
+        assert any("ready" in line for line in worker.stderr)
+        assert bench.run("--dir", root, *argv)[::2] == (0, "")
+        worker.kill()
+    (bench.home / "test_it.py").write_text("def test_nothing(tmp_path): pass")
+    assert bool(bench.run(*argv)[2]) is is_beforehand
+
+
+@long
+@needs_root
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ["su", "-s", "/bin/sh", "nobody", "-c", "mktemp"],
+        ["runuser", "-u", "nobody", "mktemp"],
+        ["sh", "-c", "setpriv --reuid=65534 mktemp; exit $?"],
+        [sys.executable, "-c", "import os; os.setuid(65534); os.mkdir(os.environ['TMPDIR'] + '/a')"],
+    ],
+    ids=["su", "runuser", "setpriv", "setuid"],
+)
+def test_other_user_is_warned_of_with_a_remedy(bench, argv):
+    program(argv[0])
+    code, _, err = bench.run(*argv)
+    assert (code, err.count("Warning: user nobody"), "--dir" in err) == (1, 1, False)
+    assert err.startswith("Warning") or argv[0] == sys.executable
+    remedy = shlex.split(re.search("`(.*) COMMAND`", err)[1])
+    assert bench.run(*remedy, *argv)[::2] == (0, "")
+
+
+@long
+@needs_root
+def test_worker_of_another_user_and_closed_folder_are_warned_of(bench, cluster):
+    (closed := cluster.files / "closed").mkdir(0o750)
+    (bench.home / "server").write_text("setpriv --reuid 61101 sleep 600 & wait")
+    warning = bench.spawn(*GARBAGETRUCK, "run", "--dir", closed, "sh", "server").stderr.readline()
+    assert "chown 61101" in warning
+    assert warning.endswith(f"cannot enter {closed}\n")
+
+
+@long
+@needs_root
+@pytest.mark.parametrize("script", ["echo --user nobody", "su root -c sync", "setpriv --reset-env --reuid 1 sleep 1"])
+def test_no_warning_unless_another_user_gets_tmpdir(bench, script):
+    assert bench.run("sh", "-c", f"{script}; exit 3")[::2] == (3, "")
 
 
 @long
