@@ -265,12 +265,10 @@ app = typer.Typer(
     name="garbagetruck",
     help="GarbageTruck deletes files, rows and other resources when their last lease is gone.\n\n" + NO_LOCK,
     epilog=examples_text(
-        [
-            "garbagetruck up",
-            "garbagetruck run -- python train.py",
-            "garbagetruck resource explain uploads/42",
-            "garbagetruck docs tutorial",
-        ]
+        "garbagetruck up",
+        "garbagetruck run -- python train.py",
+        "garbagetruck resource explain uploads/42",
+        "garbagetruck docs tutorial",
     )
     + "\n\n"
     "Every flag has a variable: GARBAGETRUCK_ENDPOINTS for a shared flag such as --endpoints, "
@@ -281,7 +279,7 @@ app = typer.Typer(
 )
 
 
-@app.command("version", epilog=examples_text(["garbagetruck version"]))
+@app.command("version", epilog=examples_text("garbagetruck version"))
 def version() -> None:
     """Print the version."""
     say(__version__)

@@ -275,12 +275,12 @@ def command(
 
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # read by inspect
         run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-        return app.command(name, epilog=examples_text(examples), context_settings=settings)(run)
+        return app.command(name, epilog=examples_text(*examples), context_settings=settings)(run)
 
     return register
 
 
-def examples_text(examples: Sequence[str]) -> str:
+def examples_text(*examples: str) -> str:
     """Format the end of a help text. Click does not rewrap a paragraph that starts with a backspace."""
     title = "Example:" if len(examples) == 1 else "Examples:"
     return "\b\n" + "\n".join([title, *(f"  {each}" for each in examples)])

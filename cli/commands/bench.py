@@ -35,12 +35,10 @@ app = typer.Typer()
 @app.command(
     "bench",
     epilog=examples_text(
-        [
-            "garbagetruck bench",
-            "garbagetruck bench --scenario acquire --scenario renew-batch --duration 10s -o json",
-            "garbagetruck bench --scenario lifecycle --target postgres",
-            "garbagetruck bench --scenario acquire --endpoints 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
-        ]
+        "garbagetruck bench",
+        "garbagetruck bench --scenario acquire --scenario renew-batch --duration 10s -o json",
+        "garbagetruck bench --scenario lifecycle --target postgres",
+        "garbagetruck bench --scenario acquire --endpoints 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
     ),
 )
 def bench(

@@ -67,11 +67,9 @@ class SimulatedWorld(StrEnum):
 @app.command(
     "simulate",
     epilog=examples_text(
-        [
-            "garbagetruck chaos simulate --seeds 100",
-            "garbagetruck chaos simulate --world raft --seeds 1000 --start 5000 --jobs 4 -o json",
-            "garbagetruck chaos simulate --seeds 1 --start 17",
-        ]
+        "garbagetruck chaos simulate --seeds 100",
+        "garbagetruck chaos simulate --world raft --seeds 1000 --start 5000 --jobs 4 -o json",
+        "garbagetruck chaos simulate --seeds 1 --start 17",
     ),
 )
 def simulate(
@@ -145,11 +143,9 @@ def run_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
 @app.command(
     "mutants",
     epilog=examples_text(
-        [
-            "garbagetruck chaos mutants --list",
-            "garbagetruck chaos mutants --jobs 2",
-            "garbagetruck chaos mutants targets-may-overlap proposal-exceeds-message-size -o json",
-        ]
+        "garbagetruck chaos mutants --list",
+        "garbagetruck chaos mutants --jobs 2",
+        "garbagetruck chaos mutants targets-may-overlap proposal-exceeds-message-size -o json",
     ),
 )
 def mutants(
@@ -286,7 +282,7 @@ Size = Annotated[
 ]
 
 
-@app.command("list", epilog=examples_text(["garbagetruck chaos list"]))
+@app.command("list", epilog=examples_text("garbagetruck chaos list"))
 def list_scenarios(output: Output = Shape.TABLE) -> None:
     """List the scenarios."""
     from garbagetruck.chaos.scenarios import SCENARIOS
@@ -307,7 +303,7 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
 @app.command(
     "run",
     epilog=examples_text(
-        ["garbagetruck chaos run kill-leader", "garbagetruck chaos run flapping --duration 60s --seed 7 -o json"]
+        "garbagetruck chaos run kill-leader", "garbagetruck chaos run flapping --duration 60s --seed 7 -o json"
     ),
 )
 def run(  # noqa: PLR0917  # typer reads flags from parameters

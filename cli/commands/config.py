@@ -68,7 +68,7 @@ data_dir = "n1"
 
 
 @app.command(
-    "check", context_settings=TAKES_SETTINGS, epilog=examples_text(["garbagetruck config check --config n1.toml"])
+    "check", context_settings=TAKES_SETTINGS, epilog=examples_text("garbagetruck config check --config n1.toml")
 )
 def check(context: typer.Context, config: ConfigFile) -> None:
     """Report every problem in a configuration. Takes the flags of `serve`."""
@@ -95,7 +95,7 @@ def _give_up() -> None:
 @app.command(
     "show",
     context_settings=TAKES_SETTINGS,
-    epilog=examples_text(["garbagetruck config show --config n1.toml --origin"]),
+    epilog=examples_text("garbagetruck config show --config n1.toml --origin"),
 )
 def show(
     context: typer.Context,
@@ -107,7 +107,7 @@ def show(
         say(f"{key} = {value}" + (f"  # {source}" if origin else ""))
 
 
-@app.command("example", epilog=examples_text(["garbagetruck config example > n1.toml"]))
+@app.command("example", epilog=examples_text("garbagetruck config example > n1.toml"))
 def example() -> None:
     """Print an example configuration."""
     say(EXAMPLE.removesuffix("\n"))
@@ -168,11 +168,9 @@ Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How long
 @tls_app.command(
     "init",
     epilog=examples_text(
-        [
-            "garbagetruck tls init production --dir tls --node n1 --node n2 --node n3",
-            "garbagetruck tls init production --dir tls --node n4",
-            "garbagetruck tls init production --dir tls --api truck1.example.org,10.0.0.1 --client resizer",
-        ]
+        "garbagetruck tls init production --dir tls --node n1 --node n2 --node n3",
+        "garbagetruck tls init production --dir tls --node n4",
+        "garbagetruck tls init production --dir tls --api truck1.example.org,10.0.0.1 --client resizer",
     ),
 )
 def init(
@@ -268,7 +266,7 @@ def _issue(
 
 
 @tls_app.command(
-    "renew", epilog=examples_text(["garbagetruck tls renew --dir tls", "garbagetruck tls renew n1 client-resizer"])
+    "renew", epilog=examples_text("garbagetruck tls renew --dir tls", "garbagetruck tls renew n1 client-resizer")
 )
 def renew(
     names: Annotated[

@@ -28,7 +28,7 @@ BESIDE_THE_CODE = {
 
 @app.command(
     "docs",
-    epilog=examples_text(["garbagetruck docs", "garbagetruck docs tutorial", "garbagetruck docs deploy --path"]),
+    epilog=examples_text("garbagetruck docs", "garbagetruck docs tutorial", "garbagetruck docs deploy --path"),
 )
 def docs(
     page: Annotated[str, typer.Argument(metavar="PAGE", help="A page, or a file of deploy/ or examples/.")] = "",

@@ -24,11 +24,9 @@ app = typer.Typer()
 @app.command(
     "init",
     epilog=examples_text(
-        [
-            "garbagetruck init production --node n1.example.com --root /srv/uploads",
-            "garbagetruck init production --node n2.example.com --node n3.example.com",
-            "garbagetruck init production --scratch /srv/scratch",
-        ]
+        "garbagetruck init production --node n1.example.com --root /srv/uploads",
+        "garbagetruck init production --node n2.example.com --node n3.example.com",
+        "garbagetruck init production --scratch /srv/scratch",
     ),
 )
 def init(

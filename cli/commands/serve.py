@@ -18,11 +18,9 @@ app = typer.Typer()
     "serve",
     context_settings=TAKES_SETTINGS,
     epilog=examples_text(
-        [
-            "garbagetruck serve --config n1.toml --bootstrap",
-            "garbagetruck serve --config n4.toml --join",
-            "garbagetruck serve --config n1.toml --log-level debug",
-        ]
+        "garbagetruck serve --config n1.toml --bootstrap",
+        "garbagetruck serve --config n4.toml --join",
+        "garbagetruck serve --config n1.toml --log-level debug",
     ),
 )
 def serve(
@@ -90,12 +88,10 @@ up_app = typer.Typer()
 @up_app.command(
     "up",
     epilog=examples_text(
-        [
-            "garbagetruck up",
-            "garbagetruck up --data-dir /tmp/truck --base-port 9100 --fresh",
-            "garbagetruck up --storage postgres",
-            "garbagetruck up --grants grants.toml --tls",
-        ]
+        "garbagetruck up",
+        "garbagetruck up --data-dir /tmp/truck --base-port 9100 --fresh",
+        "garbagetruck up --storage postgres",
+        "garbagetruck up --grants grants.toml --tls",
     ),
 )
 def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
