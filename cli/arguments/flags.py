@@ -70,6 +70,11 @@ def duration(*names: str, help: str) -> Any:  # noqa: A002  # typer's own word, 
     return typer.Option(*names, parser=duration_ms, metavar="DURATION", help=help)
 
 
+def positive_duration(*names: str, help: str, envvar: str | None = None) -> Any:  # noqa: A002  # as above
+    """As `duration`, but it refuses 0."""
+    return typer.Option(*names, envvar=envvar, parser=positive_duration_ms, metavar="DURATION", help=help)
+
+
 def moment_ms(text: str, now: dt.datetime | None = None) -> int:
     """Read a time flag, in this machine's time zone, as milliseconds since 1970."""
     try:
@@ -107,6 +112,12 @@ def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[s
             raise typer.BadParameter(f"{flag} {key!r} is given twice")
         labels[key] = value
     return labels
+
+
+def choices(noun: str, known: Sequence[str], which: str = "with this", more: str = "") -> Any:
+    """Declare the repeated filter flag `--NOUN`, for `read_choices`."""
+    text = f"Only {which} {noun}; may be repeated: {', '.join(known)}.{more}"
+    return typer.Option(f"--{noun}", metavar=noun.upper(), help=text)
 
 
 def read_choices(texts: list[str] | None, known: list[str], noun: str) -> list[str]:
@@ -159,13 +170,7 @@ class Invocation:
         Output.TABLE
     )
     timeout: Annotated[
-        int,
-        typer.Option(
-            envvar=f"{ENV_PREFIX}_TIMEOUT",
-            parser=positive_duration_ms,
-            metavar="DURATION",
-            help="How long a call may take, retries included.",
-        ),
+        int, positive_duration(envvar=f"{ENV_PREFIX}_TIMEOUT", help="How long a call may take, retries included.")
     ] = DEFAULT_TIMEOUT  # type: ignore[assignment]  # typer parses defaults, too
     token_file: Annotated[str, _credential("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")] = ""
     tls_authority: Annotated[str, _credential("TLS_AUTHORITY", "Use TLS, and trust this authority.")] = ""

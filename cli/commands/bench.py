@@ -15,7 +15,7 @@ import grpc.aio
 import typer
 
 from garbagetruck import __version__
-from garbagetruck.cli.arguments.flags import Shape, examples_text, positive_duration_ms
+from garbagetruck.cli.arguments.flags import Shape, examples_text, positive_duration
 from garbagetruck.cli.bench.load import BenchError, Row, Run
 from garbagetruck.cli.bench.rounds import choose, in_turns
 from garbagetruck.cli.bench.scenarios import SCENARIOS
@@ -66,12 +66,7 @@ def bench(
     ] = None,
     duration: Annotated[
         int | None,
-        typer.Option(
-            "--duration",
-            parser=positive_duration_ms,
-            metavar="DURATION",
-            help=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s.",
-        ),
+        positive_duration("--duration", help=f"How long each row is measured. Default: {DURATION_S_DEFAULT:g}s."),
     ] = None,
     endpoints: Annotated[
         str | None,

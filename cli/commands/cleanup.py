@@ -26,6 +26,7 @@ from garbagetruck.cli.arguments.flags import (
     PAGING,
     SELECTION,
     Invocation,
+    choices,
     chooser,
     command,
     duration,
@@ -166,20 +167,10 @@ EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="In
 def list_(
     invocation: Filtered,
     state: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--state",
-            metavar="STATE",
-            help=f"Only in this state; may be repeated: {', '.join(STATES)}. Default: all but orphaned and done.",
-        ),
+        list[str] | None, choices("state", STATES, "in this", " Default: all but orphaned and done.")
     ] = None,
     *,
-    outcome: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--outcome", metavar="OUTCOME", help=f"Only with this outcome; may be repeated: {', '.join(OUTCOMES)}."
-        ),
-    ] = None,
+    outcome: Annotated[list[str] | None, choices("outcome", OUTCOMES)] = None,
     resource: Annotated[str, chooser(help="Only cleanups of this resource.")] = "",
     target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
     since: Annotated[

@@ -16,7 +16,16 @@ import typer
 from garbagetruck.base import history as words
 from garbagetruck.base.history import Sums
 from garbagetruck.base.plurals import counted
-from garbagetruck.cli.arguments.flags import EVERYWHERE, PAGING, Invocation, chooser, command, moment, read_choices
+from garbagetruck.cli.arguments.flags import (
+    EVERYWHERE,
+    PAGING,
+    Invocation,
+    choices,
+    chooser,
+    command,
+    moment,
+    read_choices,
+)
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised
@@ -72,16 +81,8 @@ def history(
         moment("--since", help="Only cleanups that ended since then: 30d, 02:00, 'yesterday 23:00', 2026-12-23."),
     ] = None,
     until: Annotated[int | None, moment("--until", help="Only cleanups that ended until then.")] = None,
-    outcome: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--outcome", metavar="OUTCOME", help=f"Only with this outcome; may be repeated: {', '.join(OUTCOMES)}."
-        ),
-    ] = None,
-    cause: Annotated[
-        list[str] | None,
-        typer.Option("--cause", metavar="CAUSE", help=f"Only with this cause; may be repeated: {', '.join(CAUSES)}."),
-    ] = None,
+    outcome: Annotated[list[str] | None, choices("outcome", OUTCOMES)] = None,
+    cause: Annotated[list[str] | None, choices("cause", CAUSES)] = None,
 ) -> None:
     """Search the lasting record of deletions and keeps.
 

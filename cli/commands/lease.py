@@ -26,7 +26,7 @@ from garbagetruck.cli.arguments.flags import (
     chooser,
     command,
     duration,
-    positive_duration_ms,
+    positive_duration,
     read_labels,
 )
 from garbagetruck.cli.arguments.host_root import Hosting
@@ -212,14 +212,7 @@ def renew(
     invocation: Invocation,
     lease_ids: Annotated[list[str] | None, typer.Argument(metavar="ID", help="Leases to renew.")] = None,
     holder: Annotated[str, chooser(help="Renew all leases of this holder instead.")] = "",
-    ttl: Annotated[
-        int | None,
-        typer.Option(
-            parser=positive_duration_ms,
-            metavar="DURATION",
-            help="A new TTL. Default: each lease keeps its own.",
-        ),
-    ] = None,
+    ttl: Annotated[int | None, positive_duration(help="A new TTL. Default: each lease keeps its own.")] = None,
 ) -> None:
     """Renew leases for another TTL.
 

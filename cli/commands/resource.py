@@ -22,10 +22,11 @@ from garbagetruck.cli.arguments.flags import (
     SELECTION,
     Invocation,
     Output,
+    choices,
     chooser,
     command,
     duration,
-    positive_duration_ms,
+    positive_duration,
     read_choices,
 )
 from garbagetruck.cli.calling import (
@@ -101,12 +102,7 @@ Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resou
 )
 def list_(
     invocation: Invocation,
-    state: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--state", metavar="STATE", help=f"Only in this state; may be repeated: {', '.join(STATES)}, {IN_DOUBT}."
-        ),
-    ] = None,
+    state: Annotated[list[str] | None, choices("state", [*STATES, IN_DOUBT], "in this")] = None,
     prefix: Prefix = "",
     hold: Annotated[str, chooser(metavar="ID", help="Only resources that have this hold.")] = "",
     search: Annotated[
@@ -161,10 +157,8 @@ def hold(
     ] = "",
     duration_ms: Annotated[
         int | None,
-        typer.Option(
+        positive_duration(
             "--for",
-            parser=positive_duration_ms,
-            metavar="DURATION",
             envvar="GARBAGETRUCK_RESOURCE_HOLD_FOR",
             help="End the hold after this time. The resource's grace follows.",
         ),
