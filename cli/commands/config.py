@@ -178,30 +178,15 @@ def init(
     folder: Annotated[
         Path, typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", help="Where the files go.")
     ] = Path("tls"),
-    nodes: Annotated[
+    node: Annotated[
         list[str] | None,
-        typer.Option(
-            "--node",
-            envvar="GARBAGETRUCK_TLS_INIT_NODE",
-            metavar="ID",
-            help="A node's id; repeat it. Default, without --api and --client: n1, n2, n3.",
-        ),
+        typer.Option(metavar="ID", help="A node's id; repeat it. Default, without --api and --client: n1, n2, n3."),
     ] = None,
-    apis: Annotated[
+    api: Annotated[
         list[str] | None,
-        typer.Option(
-            "--api",
-            envvar="GARBAGETRUCK_TLS_INIT_API",
-            metavar="HOST[,HOST...]",
-            help="The names that clients call a node by; repeat it.",
-        ),
+        typer.Option(metavar="HOST[,HOST...]", help="The names that clients call a node by; repeat it."),
     ] = None,
-    clients: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--client", envvar="GARBAGETRUCK_TLS_INIT_CLIENT", metavar="NAME", help="A client's name; repeat it."
-        ),
-    ] = None,
+    client: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A client's name; repeat it.")] = None,
     days: Days = 365,
 ) -> None:
     """Make certificates: for nodes under the authority `ca`, for the API and its clients under `api-ca`.
@@ -209,8 +194,8 @@ def init(
     Called again for the same folder, it signs with the authorities that are there. Nothing is overwritten.
     Keep ca.key and api-ca.key where no node can read them: whoever has them can be any node or client.
     """
-    nodes = nodes or ([] if apis or clients else ["n1", "n2", "n3"])
-    apis, clients = apis or [], clients or []
+    nodes = node or ([] if api or client else ["n1", "n2", "n3"])
+    apis, clients = api or [], client or []
     _check_names((cluster_id, *nodes, *clients))
     for host in (host for each in apis for host in each.split(",")):
         if not _HOST.fullmatch(host) or host == "ca":

@@ -285,14 +285,8 @@ def watch(
         ),
     ] = 0,
     resource: Annotated[str, chooser(help="Only events of this resource.")] = "",
-    type_: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--type",
-            envvar="GARBAGETRUCK_WATCH_TYPE",
-            metavar="TYPE",
-            help="Only events of this type; may be repeated.",
-        ),
+    type: Annotated[  # noqa: A002  # it names the flag and its variable
+        list[str] | None, typer.Option("--type", metavar="TYPE", help="Only events of this type; may be repeated.")
     ] = None,
     all_namespaces: Annotated[
         bool, typer.Option("--all-namespaces", "-A", help="Events of every namespace and of the cluster itself.")
@@ -312,7 +306,7 @@ def watch(
         # Fail within --timeout if no node answers. After that, wait through failovers.
         await truck.status()
         stream = truck.watch(
-            from_index=from_, all_namespaces=all_namespaces, resource=resource, types=tuple(type_ or ())
+            from_index=from_, all_namespaces=all_namespaces, resource=resource, types=tuple(type or ())
         )
         printed = 0
         async with aclosing(stream):
