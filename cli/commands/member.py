@@ -1,7 +1,7 @@
 """`garbagetruck member` and `leader`: list, add and remove members, and transfer leadership."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from typing import Annotated
 
@@ -81,7 +81,7 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
             + ("taken back" if back else "let in; unless it runs, start it with `garbagetruck serve --join`")
         )
         if wait:
-            await _wait(invocation, truck, member_id, wait_timeout, "joins", "has no vote yet", _votes)
+            await _wait(invocation, truck, member_id, wait_timeout, joins=True)
             # If it was removed again meanwhile, print the earlier record.
             added = next((each for each in await truck.members() if each.id == member_id), added)
         return added
@@ -107,15 +107,7 @@ def remove(
         removed = await truck.remove_member(member_id)
         if wait:
             async with _client_of_the_rest(invocation, others) or nullcontext(truck) as rest:
-                await _wait(
-                    invocation,
-                    rest,
-                    member_id,
-                    wait_timeout,
-                    "leaves",
-                    "is still a member",
-                    lambda found: found is None,
-                )
+                await _wait(invocation, rest, member_id, wait_timeout, joins=False)
         return removed
 
     record = call(invocation, work)
@@ -142,16 +134,9 @@ def _votes(member: Member | None) -> bool:
     return member.role is MemberRole.VOTER
 
 
-async def _wait(  # noqa: PLR0917  # both callers give all of them
-    invocation: Invocation,
-    truck: Truck,
-    member_id: str,
-    timeout_ms: int,
-    doing: str,
-    undone: str,
-    done: Callable[[Member | None], bool],
-) -> None:
-    """Wait until `done` accepts the member's record, and print each new reason for the delay. Exit on timeout."""
+async def _wait(invocation: Invocation, truck: Truck, member_id: str, timeout_ms: int, *, joins: bool) -> None:
+    """Wait until the member votes, or is gone. Print each new reason for the delay, and exit on timeout."""
+    doing, undone = ("joins", "has no vote yet") if joins else ("leaves", "is still a member")
     printed, reached = "", False
     try:
         async with asyncio.timeout(timeout_ms / 1_000):
@@ -163,7 +148,8 @@ async def _wait(  # noqa: PLR0917  # both callers give all of them
                     reached = False
                 else:
                     reached = True
-                    if done(next((each for each in members if each.id == member_id), None)):
+                    member = next((each for each in members if each.id == member_id), None)
+                    if _votes(member) if joins else member is None:
                         return
                     begins = f"{member_id} {doing}: "
                     delay = next((each for each in status.warnings if each.startswith(begins)), printed)

@@ -6,6 +6,7 @@ One entry that fails does not stop the others. The exit code is 0 only if everyt
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Annotated
 
 import typer
@@ -40,31 +41,41 @@ Paths = Annotated[
     typer.Argument(metavar="[PATH]...", help="Only these, and what was below them. Relative to the root, or absolute."),
 ]
 RootFolder = Annotated[str, typer.Option("--root", metavar="DIR", help="The root of a file handler or of a worker.")]
-Prefix = Annotated[str, chooser("--prefix", help="Only paths that begin with this text.")]
-Since = Annotated[int | None, moment("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")]
-Until = Annotated[int | None, moment("--until", help="Only what was trashed at or before this time.")]
-Everything = Annotated[bool, typer.Option("--all", help="Everything in the trash.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")]
+FILTERS = ("prefix", "since", "until")
+CHANGES = (*FILTERS, "all", "dry_run")
+
+
+@dataclass(frozen=True)
+class Chosen(Invocation):
+    """Adds the flags that choose entries."""
+
+    prefix: Annotated[str, chooser("--prefix", help="Only paths that begin with this text.")] = ""
+    since: Annotated[
+        int | None, moment("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
+    ] = None
+    until: Annotated[int | None, moment("--until", help="Only what was trashed at or before this time.")] = None
+    all: Annotated[bool, typer.Option("--all", help="Everything in the trash.")] = False
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")] = False
+
+    def selection(self, paths: list[str] | None, *, everything: bool = False) -> Selection:
+        if self.since is not None and self.until is not None and self.since > self.until + 999:
+            raise typer.BadParameter("is later than --until; swap them", param_hint="--since")
+        if not (everything or self.all or paths or self.prefix or self.since or self.until):
+            raise typer.BadParameter("nothing is chosen; give a PATH, --prefix, --since, --until or --all")
+        return Selection(paths or (), self.prefix, self.since, self.until)
 
 
 @command(
     app,
     "list",
+    FILTERS,
     common=LOCAL,
     examples=["garbagetruck trash list --root /srv/uploads", "garbagetruck trash list --root /srv/uploads --since 2h"],
 )
-def list_(
-    invocation: Invocation,
-    root: RootFolder,
-    paths: Paths = None,
-    *,
-    prefix: Prefix = "",
-    since: Since = None,
-    until: Until = None,
-) -> None:
+def list_(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """List what is in the trash, oldest first."""
     with _opened(root) as trash:
-        found = _find(trash, _selection(paths, prefix, since, until, everything=True))
+        found = _find(trash, invocation.selection(paths, everything=True))
         _print(invocation.output, trash, [*found.entries, *dict.fromkeys(each for _, each in found.enclosed)], COLUMNS)
         for path, folder in found.enclosed:
             note(_enclosed(trash, path, folder))
@@ -73,29 +84,20 @@ def list_(
 @command(
     app,
     "restore",
+    CHANGES,
     common=LOCAL,
     examples=[
         "garbagetruck trash restore 2026/42.jpg --root /srv/uploads",
         "garbagetruck trash restore --root /srv/uploads --since 02:00 --until 02:30",
     ],
 )
-def restore(
-    invocation: Invocation,
-    root: RootFolder,
-    paths: Paths = None,
-    *,
-    prefix: Prefix = "",
-    since: Since = None,
-    until: Until = None,
-    all: Everything = False,  # noqa: A002  # it names the variable of --all
-    dry_run: DryRun = False,
-) -> None:
+def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """Move things from the trash back to their paths.
 
     Nothing is overwritten. Of several versions of a path, the newest chosen one comes back. The cluster does not track
     a restored thing until it is leased again.
     """
-    selection = _selection(paths, prefix, since, until, everything=all)
+    selection, dry_run = invocation.selection(paths), invocation.dry_run
     with _opened(root) as trash:
         found = _find(trash, selection)
         plan = plan_restore(trash, found, dry_run=dry_run)
@@ -116,6 +118,7 @@ def restore(
 @command(
     app,
     "purge",
+    CHANGES,
     CONFIRMATION,
     common=LOCAL,
     examples=[
@@ -123,22 +126,12 @@ def restore(
         "garbagetruck trash purge --root /srv/uploads --until 2d --dry-run",
     ],
 )
-def purge(
-    invocation: Invocation,
-    root: RootFolder,
-    paths: Paths = None,
-    *,
-    prefix: Prefix = "",
-    since: Since = None,
-    until: Until = None,
-    all: Everything = False,  # noqa: A002  # it names the variable of --all
-    dry_run: DryRun = False,
-) -> None:
+def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """Delete things in the trash for good, before their time.
 
     Every chosen version of a path is deleted.
     """
-    selection = _selection(paths, prefix, since, until, everything=all)
+    selection, dry_run = invocation.selection(paths), invocation.dry_run
     with _opened(root) as trash:
         if not trash.exists and not trash.is_marked():  # an erasure must not pass on a wrong path or a missing disk
             fail(f"{root} is not a root: no node or worker has marked it; check the path, and mount its disk")
@@ -165,16 +158,6 @@ def _opened(root: str) -> Iterator[RootTrash]:
         raise typer.BadParameter(str(error)) from error
     except TrashError as error:
         fail(error)
-
-
-def _selection(
-    paths: list[str] | None, prefix: str, since_ms: int | None, until_ms: int | None, *, everything: bool
-) -> Selection:
-    if since_ms is not None and until_ms is not None and since_ms > until_ms + 999:
-        raise typer.BadParameter("is later than --until; swap them", param_hint="--since")
-    if not (everything or paths or prefix or since_ms or until_ms):
-        raise typer.BadParameter("nothing is chosen; give a PATH, --prefix, --since, --until or --all")
-    return Selection(paths or (), prefix, since_ms, until_ms)
 
 
 def _find(trash: RootTrash, selection: Selection) -> Selected:
