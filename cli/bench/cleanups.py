@@ -15,7 +15,6 @@ from garbagetruck.cli.bench.load import BenchError, Cost, Probe, Row, Run, Sampl
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
     CALL_TIMEOUT_S,
-    LEASE_TTL_MS,
     LONG_WAIT_S_MAX,
     NAMESPACE,
     SETUP_TIMEOUT_S,
@@ -25,7 +24,7 @@ from garbagetruck.cli.bench.subject import (
     running,
     until_usage,
 )
-from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2
+from garbagetruck.v1 import cleanup_pb2, lease_pb2
 
 CLEANUPS = 10_000
 OBJECTS, LEASED_OBJECTS, PREFIX = 100_000, 1_500, "garbage/"
@@ -108,15 +107,12 @@ async def objects(subject: Subject, run: Run) -> list[Row]:
 
 async def _clean_bucket(subject: Subject, run: Run, count: int, places: Sequence[dict[str, str]]) -> Row:
     """Make `count` objects, and clean them through one lease for each place."""
-    store, leases = subject.processes.minio, []
+    store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
     run.note(f"making {count} objects and their leases")
     store.fill(PREFIX, count)
     await subject.make_namespace(CLEANED)
-    item = partial(lease_pb2.AcquireItem, holder=subject.holder, ttl_ms=LEASE_TTL_MS)
-    cleanups = [cleanup_spec_pb2.CleanupSpec(handler=minio.HANDLER, parameters=each) for each in places]
-    for items in batched([item(resource=str(n), cleanup=each) for n, each in enumerate(cleanups)], BATCH_ITEMS_MAX):
-        leases += await subject.acquire_items(CLEANED, items)
+    leases = await subject.acquire_cleanups(CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)})
     await _make_due(subject, leases)
     before, store_s = store.requests(), processor_s([store.pid])
     cost, renewals = await _clean(subject, run, count)

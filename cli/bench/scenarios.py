@@ -203,10 +203,8 @@ async def _expire(subject: Subject, run: Run, namespace: str, count: int, holder
     sent_ns: list[int] = []
 
     async def shorten(lease_ids: Sequence[str]) -> None:
-        request = lease_pb2.BatchRenewRequest(namespace=namespace, lease_ids=lease_ids, ttl_ms=EXPIRY_TTL_MS)
         sent_ns.append(time.perf_counter_ns())
-        if errors := (await subject.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
-            raise BenchError(f"a renewal was refused: {errors[0].status.message}")
+        await subject.shorten(namespace, lease_ids, EXPIRY_TTL_MS)
 
     async with in_background(probe.run(subject.acquire)):
         with run.timed() as cost:

@@ -347,16 +347,22 @@ class Subject:
     async def acquire(self, node: Stubs | None = None) -> None:
         await (node or self.leader).lease.Acquire(self.acquire_request(), timeout=CALL_TIMEOUT_S)
 
+    async def status(self) -> cluster_pb2.ClusterStatus:
+        return (await self.leader.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)).status
+
     async def leader_now(self) -> str:
         """Return the current leader's id; empty if none is known."""
-        answer = await self.leader.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)
-        return answer.status.leader_id
+        return (await self.status()).leader_id
 
-    async def make_namespace(self, name: str) -> None:
-        """With every setting at its default."""
-        await self.leader.namespace.Set(
-            namespace_pb2.NamespaceServiceSetRequest(namespace=name, request_id=new_id()), timeout=SETUP_TIMEOUT_S
-        )
+    async def make_namespace(self, name: str, cleanup: namespace_pb2.CleanupSettings | None = None) -> None:
+        """With every other setting at its default."""
+        request = namespace_pb2.NamespaceServiceSetRequest(namespace=name, request_id=new_id(), cleanup=cleanup)
+        await self.leader.namespace.Set(request, timeout=SETUP_TIMEOUT_S)
+
+    async def shorten(self, namespace: str, lease_ids: Sequence[str], ttl_ms: int) -> None:
+        request = lease_pb2.BatchRenewRequest(namespace=namespace, lease_ids=lease_ids, ttl_ms=ttl_ms)
+        if errors := (await self.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
+            raise BenchError(f"a renewal was refused: {errors[0].status.message}")
 
     async def acquire_many(
         self,
@@ -374,16 +380,16 @@ class Subject:
         """
         await self.make_namespace(namespace)
         group = group or secrets.token_hex(4)
-        ids: list[str] = []
-        for numbers in batched(range(count), BATCH_ITEMS_MAX):
-            items = [self._item(f"{self.holder}/{group}/{number}", handler) for number in numbers]
-            for number, item in zip(numbers, items, strict=True):
-                if holders:
-                    item.holder = f"{self.holder}-{number % holders}"
-                if sessions:
-                    item.session_id, item.ttl_ms = sessions[number % len(sessions)], 0
-            ids += await self.acquire_items(namespace, items)
-        return ids
+
+        def item(number: int) -> lease_pb2.AcquireItem:
+            made = self._item(f"{self.holder}/{group}/{number}", handler)
+            if holders:
+                made.holder = f"{self.holder}-{number % holders}"
+            if sessions:
+                made.session_id, made.ttl_ms = sessions[number % len(sessions)], 0
+            return made
+
+        return await self.acquire_items(namespace, map(item, range(count)))
 
     async def acquire_batch(self, names: Sequence[str]) -> None:
         await self.acquire_items(NAMESPACE, [self._item(name) for name in names])
@@ -393,13 +399,25 @@ class Subject:
             resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup(name, handler)
         )
 
-    async def acquire_items(self, namespace: str, items: Sequence[lease_pb2.AcquireItem]) -> list[str]:
-        request = lease_pb2.BatchAcquireRequest(namespace=namespace, request_id=new_id(), items=items)
-        answer = await self.leader.lease.BatchAcquire(request, timeout=SETUP_TIMEOUT_S)
-        for result in answer.results:
-            if result.HasField("error"):
-                raise BenchError(f"a lease could not be taken: {result.error.message}")
-        return [result.lease.id for result in answer.results]
+    async def acquire_items(self, namespace: str, items: Iterable[lease_pb2.AcquireItem]) -> list[str]:
+        """Take the leases in batches, and return their ids."""
+        ids: list[str] = []
+        for batch in batched(items, BATCH_ITEMS_MAX):
+            request = lease_pb2.BatchAcquireRequest(namespace=namespace, request_id=new_id(), items=batch)
+            for result in (await self.leader.lease.BatchAcquire(request, timeout=SETUP_TIMEOUT_S)).results:
+                if result.HasField("error"):
+                    raise BenchError(f"a lease could not be taken: {result.error.message}")
+                ids.append(result.lease.id)
+        return ids
+
+    async def acquire_cleanups(
+        self, namespace: str, handler: str, parameters: Mapping[str, dict[str, str]]
+    ) -> list[str]:
+        """Lease each resource with a cleanup that has its parameters."""
+        item = partial(lease_pb2.AcquireItem, holder=self.holder, ttl_ms=LEASE_TTL_MS)
+        cleanup = partial(cleanup_spec_pb2.CleanupSpec, handler=handler)
+        items = (item(resource=name, cleanup=cleanup(parameters=each)) for name, each in parameters.items())
+        return await self.acquire_items(namespace, items)
 
     async def copy_snapshot(self, node_id: str) -> tuple[Span, int]:
         """Repeat one request until the snapshot is durable, as `snapshot create` does. Return its span and bytes."""

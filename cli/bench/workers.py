@@ -22,7 +22,6 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, in_background, milliseconds, waiting
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
-    LEASE_TTL_MS,
     NAMESPACE,
     NODES,
     SETUP_TIMEOUT_S,
@@ -31,7 +30,7 @@ from garbagetruck.cli.bench.subject import (
     processor_s,
     second_cluster,
 )
-from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, namespace_pb2
+from garbagetruck.v1 import cleanup_pb2, lease_pb2, namespace_pb2
 
 HANDLER = "scratch"
 HANDLERS = f'[handlers.{HANDLER}]\nkind = "worker"\nper_host = true\n'
@@ -81,12 +80,12 @@ class Hosts:
 async def measure(subject: Subject, run: Run) -> list[Row]:
     """Percentiles are of the time until a function starts: from a release, or from the start of a returning worker."""
     count = run.operations or ORPHANS
-    share, term = min(1.0, count / ORPHANS), (await _status(subject)).term
+    share, term = min(1.0, count / ORPHANS), (await subject.status()).term
     async with AsyncExitStack() as stack:
         twin, hosts = await stack.enter_async_context(second_cluster(subject)), Hosts(subject, stack)
         absent = [ensure_host_id(hosts.root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
         for namespace in (NAMESPACE, ABSENT):
-            await _without_grace(subject, namespace)
+            await subject.make_namespace(namespace, namespace_pb2.CleanupSettings(grace_ms_min=0))
         run.note(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
         leases = await _acquire(subject, ABSENT, [(absent[n // ORPHANS_PER_HOST], f"orphan-{n}") for n in range(count)])
         for number in range(max(NODES, round(WORKERS * share))):
@@ -100,7 +99,7 @@ async def measure(subject: Subject, run: Run) -> list[Row]:
                 await asyncio.sleep(max(1.0, RELEASING_S * share))
         resting = run.row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase("at rest", samples)
         rows = [resting | facts | rest, falling, await _returning(hosts, run, count)]
-        if (await _status(subject)).term != term:
+        if (await subject.status()).term != term:
             run.note("Warning: there was an election: discard these figures")
         return rows
 
@@ -114,9 +113,7 @@ async def _while_falling_due(hosts: Hosts, run: Run, leases: Sequence[str], shor
     subject, deadline_ns = hosts.subject, time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         ttl_ms = max(1_000, (deadline_ns - time.perf_counter_ns()) // NS_PER_MS)
-        request = lease_pb2.BatchRenewRequest(namespace=ABSENT, lease_ids=lease_ids, ttl_ms=ttl_ms)
-        if errors := (await subject.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
-            raise BenchError(f"a renewal was refused: {errors[0].status.message}")
+        await subject.shorten(ABSENT, lease_ids, ttl_ms)
     await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S)
     with run.timed() as cost:
         async with _releasing(hosts) as samples:
@@ -210,25 +207,9 @@ async def _count(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
 
 async def _acquire(subject: Subject, namespace: str, places: Sequence[tuple[str, str]]) -> list[str]:
     """Lease each path on its host, and return the leases' ids."""
-    ids: list[str] = []
-    for batch in batched(places, BATCH_ITEMS_MAX):
-        items = [
-            lease_pb2.AcquireItem(
-                resource=path,
-                holder=subject.holder,
-                ttl_ms=LEASE_TTL_MS,
-                cleanup=cleanup_spec_pb2.CleanupSpec(handler=HANDLER, parameters={"host": host, "path": path}),
-            )
-            for host, path in batch
-        ]
-        ids += await subject.acquire_items(namespace, items)
-    return ids
-
-
-async def _without_grace(subject: Subject, namespace: str) -> None:
-    cleanup = namespace_pb2.CleanupSettings(grace_ms_min=0)
-    request = namespace_pb2.NamespaceServiceSetRequest(namespace=namespace, request_id=new_id(), cleanup=cleanup)
-    await subject.leader.namespace.Set(request, timeout=SETUP_TIMEOUT_S)
+    return await subject.acquire_cleanups(
+        namespace, HANDLER, {path: {"host": host, "path": path} for host, path in places}
+    )
 
 
 async def _until_due(subject: Subject, count: int) -> None:
@@ -242,12 +223,8 @@ async def _until_due(subject: Subject, count: int) -> None:
                 return
 
 
-async def _status(subject: Subject) -> cluster_pb2.ClusterStatus:
-    return (await subject.leader.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)).status
-
-
 async def _applied_index(subject: Subject) -> int:
-    return max(node.applied_index for node in (await _status(subject)).nodes)
+    return max(node.applied_index for node in (await subject.status()).nodes)
 
 
 def _leader_s(subject: Subject) -> float:
