@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 import typer
@@ -69,7 +69,6 @@ def _unsplit(context: typer.Context, value: list[str] | None) -> list[str] | Non
 
 Resource = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
 Ttl = Annotated[int, duration(help="How long the lease lives without a renewal, as in 30s.")]
-Holder = Annotated[str, typer.Option(help="The holder's name. Default: user@host, or a name that your grant allows.")]
 CleanupText = Annotated[
     list[str] | None,
     typer.Option(
@@ -81,21 +80,54 @@ CleanupText = Annotated[
 ]
 Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label; may be repeated.")]
 Grace = Annotated[int | None, duration(help="Wait so long after the last lease. Default: the namespace's grace.")]
-Existing = Annotated[
-    bool, typer.Option("--existing", help="For readers: exit with 4 unless exactly this name is tracked or kept.")
-]
-Unkeep = Annotated[
-    bool,
-    typer.Option("--unkeep", help="Undo an earlier keep: the target of --cleanup, with all in it, is cleaned again."),
-]
-UnkeepAll = Annotated[
-    bool, typer.Option("--unkeep-all", help="As --unkeep, even if the target is kept under other names, too.")
-]
+TERMS = ("holder", "cleanup", "label", "grace", "existing", "unkeep", "root", "unkeep_all")
+
+
+@dataclass(frozen=True)
+class Acquiring(Invocation):
+    """Adds the flags that `acquire` and `exec` share."""
+
+    holder: Annotated[
+        str, typer.Option(help="The holder's name. Default: user@host, or a name that your grant allows.")
+    ] = ""
+    cleanup: CleanupText = None
+    label: Labels = None
+    grace: Grace = None
+    existing: Annotated[
+        bool, typer.Option("--existing", help="For readers: exit with 4 unless exactly this name is tracked or kept.")
+    ] = False
+    unkeep: Annotated[
+        bool,
+        typer.Option(
+            "--unkeep", help="Undo an earlier keep: the target of --cleanup, with all in it, is cleaned again."
+        ),
+    ] = False
+    root: Root = ""
+    unkeep_all: Annotated[
+        bool, typer.Option("--unkeep-all", help="As --unkeep, even if the target is kept under other names, too.")
+    ] = False
+
+    def wanted(self, ttl_ms: int) -> Mapping[str, Any]:
+        """What the flags say, as keywords of `_acquire`."""
+        if (self.unkeep or self.unkeep_all) and not self.cleanup:
+            flag = "--unkeep-all" if self.unkeep_all else "--unkeep"
+            raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint=flag)
+        return {
+            "holder": self.holder,
+            "ttl": ttl_ms / 1_000,
+            "cleanup": read_cleanups(self.cleanup) if self.cleanup else None,
+            "labels": read_labels(self.label),
+            "grace": None if self.grace is None else self.grace / 1_000,
+            "existing": self.existing,
+            "unkeep": "all" if self.unkeep_all else self.unkeep,
+            "hosting": Hosting.of(self.root if self.cleanup else ""),
+        }
 
 
 @command(
     app,
     "acquire",
+    TERMS,
     MUTATION,
     examples=[
         "garbagetruck lease acquire uploads/42 --ttl 30s --cleanup file:path=uploads/42",
@@ -106,18 +138,10 @@ UnkeepAll = Annotated[
         "garbagetruck lease acquire jobs/7 --ttl 5m --root /var/scratch --cleanup scratch:path=jobs/7",
     ],
 )
-def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
-    invocation: Invocation,
+def acquire(
+    invocation: Acquiring,
     resource: Resource,
     ttl: Ttl,
-    holder: Holder = "",
-    cleanup: CleanupText = None,
-    label: Labels = None,
-    grace: Grace = None,
-    existing: Existing = False,
-    unkeep: Unkeep = False,
-    root: Root = "",
-    unkeep_all: UnkeepAll = False,
     more: Annotated[list[str] | None, typer.Argument(metavar="MORE", help="With --existing: more resources.")] = None,
 ) -> None:
     """Lease a resource, so that it is not cleaned.
@@ -125,9 +149,7 @@ def acquire(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     The lease ends after its TTL unless you renew it. Acquire it before you create the thing, so that a crash leaves
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
-    wanted = _acquire_arguments(
-        ttl, holder, cleanup, label, grace, existing=existing, unkeep="all" if unkeep_all else unkeep, root=root
-    )
+    wanted = invocation.wanted(ttl)
     if more:
         _acquire_existing(invocation, [resource, *more], **wanted)
         return
@@ -169,33 +191,6 @@ async def _acquire(
     if lease.contains_kept:
         note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
     return lease, LeaseRequest(resource=resource, **wanted)
-
-
-def _acquire_arguments(
-    ttl_ms: int,
-    holder: str,
-    cleanup: list[str] | None,
-    labels: Sequence[str] | None,
-    grace_ms: int | None,
-    *,
-    existing: bool,
-    unkeep: bool | str,
-    root: str,
-) -> Mapping[str, Any]:
-    """What the flags of `acquire` and `exec` say, as keywords of `_acquire`."""
-    if unkeep and not cleanup:
-        flag = "--unkeep-all" if unkeep == "all" else "--unkeep"
-        raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint=flag)
-    return {
-        "holder": holder,
-        "ttl": ttl_ms / 1_000,
-        "cleanup": read_cleanups(cleanup) if cleanup else None,
-        "labels": read_labels(labels),
-        "grace": None if grace_ms is None else grace_ms / 1_000,
-        "existing": existing,
-        "unkeep": unkeep,
-        "hosting": Hosting.of(root if cleanup else ""),
-    }
 
 
 @command(
@@ -401,6 +396,7 @@ KILL_AFTER_DEFAULT = "5s"
 @command(
     app,
     "exec",
+    TERMS,
     MUTATION,
     examples=[
         "garbagetruck lease exec uploads/42 --ttl 30s --cleanup file:path=uploads/42 -- ./make-thumbnail",
@@ -409,18 +405,11 @@ KILL_AFTER_DEFAULT = "5s"
         "garbagetruck lease exec builds/7 --ttl 10s --cleanup file:path=7.tar --keep-resource -- ./build 7.tar",
     ],
 )
-def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
-    invocation: Invocation,
+def exec_(  # noqa: PLR0917  # typer reads flags from parameters
+    invocation: Acquiring,
     resource: Resource,
     argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
     ttl: Ttl,
-    holder: Holder = "",
-    cleanup: CleanupText = None,
-    label: Labels = None,
-    grace: Grace = None,
-    existing: Existing = False,
-    unkeep: Unkeep = False,
-    root: Root = "",
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
@@ -433,7 +422,6 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     resume: Annotated[
         bool, typer.Option("--resume", help="Let COMMAND run on during an outage of the cluster.")
     ] = False,
-    unkeep_all: UnkeepAll = False,
 ) -> None:
     """Hold a lease while COMMAND runs, and then release it.
 
@@ -449,9 +437,7 @@ def exec_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     """
     from garbagetruck.cli.processes.lease_exec import LeasedCommand
 
-    wanted = _acquire_arguments(
-        ttl, holder, cleanup, label, grace, existing=existing, unkeep="all" if unkeep_all else unkeep, root=root
-    )
+    wanted = invocation.wanted(ttl)
 
     async def work(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource, resume)
