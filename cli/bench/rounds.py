@@ -125,7 +125,7 @@ def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
         scenario.storage,
         closed=run.target == "closed",
         handlers=scenario.handlers,
-        minio=scenario.minio,
+        with_minio=scenario.minio,
         python=_python_of(run.target),
     )
     try:

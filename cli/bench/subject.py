@@ -19,7 +19,7 @@ import tempfile
 import time
 import tomllib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -87,6 +87,7 @@ class LocalNode:
     """Set once `Throwaway.serve` has restarted it."""
 
 
+@dataclass(eq=False)
 class Throwaway:
     """A cluster of three, run by `garbagetruck up` for one measurement. Its methods block.
 
@@ -95,26 +96,20 @@ class Throwaway:
     themselves and the temporary folder stays.
     """
 
-    def __init__(
-        self,
-        storage: str = "directory",
-        *,
-        closed: bool = False,
-        handlers: str = "",
-        minio: bool = False,
-        python: str = sys.executable,
-    ) -> None:
-        """`storage` is that of `up`; with `postgres` it runs a server of its own. `closed`: with TLS and grants.
+    storage: str = "directory"
+    """That of `up`. With `postgres` it runs a server of its own."""
+    closed: bool = False
+    """With TLS and grants."""
+    handlers: str = ""
+    """The TOML of further handlers."""
+    with_minio: bool = False
+    """It also runs a MinIO, and has a handler for it."""
+    python: str = sys.executable
+    """It runs the nodes, with its own version of them."""
 
-        `handlers` is the TOML of further handlers. `minio`: it also runs a MinIO, and has a handler for it. `python`
-        runs the nodes, with its own version of them.
-        """
-        self.token = new_token() if closed else ""
-        self._storage = storage
-        self._handlers = handlers
-        self._with_minio = minio
+    def __post_init__(self) -> None:
+        self.token = new_token() if self.closed else ""
         self.minio: Minio | None = None
-        self.python = python
         self.nodes: dict[str, LocalNode] = {}
         self._folder: Path | None = None
         self._up: subprocess.Popen[bytes] | None = None
@@ -122,15 +117,15 @@ class Throwaway:
     def start(self) -> None:
         """Return when every node serves. Raises `BenchError`, `NoFreePorts`."""
         self._folder = Path(tempfile.mkdtemp(prefix="garbagetruck-bench-"))
-        if self._storage == "postgres":
+        if self.storage == "postgres":
             self._folder.chmod(0o711)  # the server may run under another account
-        handlers = FILES_ONLY + self._handlers
-        if self._with_minio:
+        handlers = FILES_ONLY + self.handlers
+        if self.with_minio:
             self.minio = Minio(self._folder / "minio")
             self.minio.start()
             handlers += self.minio.handlers
         log, data_dir = self._folder / "up.log", self._folder / "cluster"
-        flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self._storage]
+        flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self.storage]
         if self.token:
             (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
@@ -141,10 +136,6 @@ class Throwaway:
         for node in json.loads((data_dir / "cluster.json").read_bytes())["nodes"]:
             paths = Path(node["data_dir"]), Path(node["config"]), Path(node["log"])
             self.nodes[node["id"]] = LocalNode(node["api_tls" if self.token else "api"], *paths, node["pid"])
-
-    def twin(self) -> "Throwaway":
-        """Return another cluster with the same settings, which is not started yet."""
-        return Throwaway(self._storage, handlers=self._handlers, minio=self._with_minio, python=self.python)
 
     @property
     def endpoints(self) -> str:
@@ -511,7 +502,7 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
 @contextlib.asynccontextmanager
 async def second_cluster(first: Subject) -> AsyncIterator[Subject]:
     """Another throw-away cluster like the first, for a scenario that compares two."""
-    processes = first.processes.twin()
+    processes = replace(first.processes, closed=False)
     try:
         processes.start()  # on this thread, because its processes end with the thread that started them
         async with connect([node.api for node in processes.nodes.values()], processes) as subject:
