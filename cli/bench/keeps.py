@@ -11,6 +11,7 @@ import os
 import statistics
 import time
 from dataclasses import replace
+from functools import partial
 
 import grpc.aio
 
@@ -61,17 +62,11 @@ async def measure(without: Subject, run: Run) -> list[Row]:
             **await _during_snapshots(among, run),
         }
         pair = [replace(each, leader_id=await each.leader_now()) for each in (without, among)]
+        batches = [partial(each.acquire_batch, BATCH) for each in pair]
         return [
             await _in_turns(run, pair[0].acquire, pair[1].acquire, IN_FLIGHT, 1) | facts,
-            await _in_turns(run, _batch_call(pair[0]), _batch_call(pair[1]), BATCHES_IN_FLIGHT, BATCH),
+            await _in_turns(run, batches[0], batches[1], BATCHES_IN_FLIGHT, BATCH),
         ]
-
-
-def _batch_call(subject: Subject) -> Call:
-    async def call() -> None:
-        await subject.acquire_batch([f"{subject.holder}/{next(subject.numbers)}" for _ in range(BATCH)])
-
-    return call
 
 
 async def _in_turns(run: Run, without: Call, among: Call, in_flight: int, batch: int) -> Row:

@@ -382,8 +382,8 @@ class Subject:
 
         return await self.acquire_items(namespace, map(item, range(count)))
 
-    async def acquire_batch(self, names: Sequence[str]) -> None:
-        await self.acquire_items(NAMESPACE, [self._item(name) for name in names])
+    async def acquire_batch(self, count: int) -> None:
+        await self.acquire_items(NAMESPACE, [self._item(f"{self.holder}/{next(self.numbers)}") for _ in range(count)])
 
     def _item(self, name: str, handler: str = "file") -> lease_pb2.AcquireItem:
         return lease_pb2.AcquireItem(

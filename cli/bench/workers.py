@@ -87,7 +87,8 @@ async def measure(subject: Subject, run: Run) -> list[Row]:
         for namespace in (NAMESPACE, ABSENT):
             await subject.make_namespace(namespace, namespace_pb2.CleanupSettings(grace_ms_min=0))
         run.note(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
-        leases = await _acquire(subject, ABSENT, [(absent[n // ORPHANS_PER_HOST], f"orphan-{n}") for n in range(count)])
+        places = ({"host": absent[n // ORPHANS_PER_HOST], "path": f"orphan-{n}"} for n in range(count))
+        leases = await subject.acquire_cleanups(ABSENT, HANDLER, {each["path"]: each for each in places})
         for number in range(max(NODES, round(WORKERS * share))):
             await hosts.start(f"present-{number}")
         falling = await _while_falling_due(hosts, run, leases, max(1.0, SHORTENING_S * share))
@@ -164,7 +165,7 @@ async def _releasing(hosts: Hosts) -> AsyncIterator[Samples]:
 
     async def release_one() -> None:
         path = f"released-{next(subject.numbers)}"
-        (lease_id,) = await _acquire(subject, NAMESPACE, [(next(in_turn), path)])
+        (lease_id,) = await subject.acquire_cleanups(NAMESPACE, HANDLER, {path: {"host": next(in_turn), "path": path}})
         request = lease_pb2.ReleaseRequest(namespace=NAMESPACE, request_id=new_id(), lease_id=lease_id)
         sent_ns = time.perf_counter_ns()
         await subject.leader.lease.Release(request, timeout=SETUP_TIMEOUT_S)
@@ -203,13 +204,6 @@ async def _count(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
     if found != tuple(wanted.values()):
         raise BenchError(f"the leader reports {found} in place of {wanted}")
     return wanted
-
-
-async def _acquire(subject: Subject, namespace: str, places: Sequence[tuple[str, str]]) -> list[str]:
-    """Lease each path on its host, and return the leases' ids."""
-    return await subject.acquire_cleanups(
-        namespace, HANDLER, {path: {"host": host, "path": path} for host, path in places}
-    )
 
 
 async def _until_due(subject: Subject, count: int) -> None:

@@ -212,19 +212,14 @@ def _issue(
     folder: Path, cluster_id: str, *, nodes: list[str], apis: list[str], clients: list[str], days: int
 ) -> Iterator[tuple[str, ...]]:
     """Write each certificate, and yield the lines of configuration that use it."""
-    from garbagetruck.cluster.access.issuing import (
-        client_proof,
-        ensure_authority,
-        make_api,
-        make_client,
-        make_node,
-        write,
-    )
+    from garbagetruck.cluster.access import issuing
 
     now = dt.datetime.now(dt.UTC)
     for name in dict.fromkeys(nodes):
-        authority = ensure_authority(folder, "ca", cluster_id, now)
-        write(folder, name, make_node(authority, cluster_id=cluster_id, node_id=name, now=now, days=days))
+        authority = issuing.ensure_authority(folder, "ca", cluster_id, now)
+        issuing.write(
+            folder, name, issuing.make_node(authority, cluster_id=cluster_id, node_id=name, now=now, days=days)
+        )
         yield (
             f"# in the configuration of {name}",
             "[raft]",
@@ -234,7 +229,8 @@ def _issue(
         )
     for hosts in (each.split(",") for each in dict.fromkeys(apis)):
         name = f"api-{hosts[0].removeprefix('*.')}"
-        write(folder, name, make_api(ensure_authority(folder, "api-ca", cluster_id, now), hosts, now=now, days=days))
+        authority = issuing.ensure_authority(folder, "api-ca", cluster_id, now)
+        issuing.write(folder, name, issuing.make_api(authority, hosts, now=now, days=days))
         yield (
             f"# in the configuration of the node at {hosts[0]}; clients trust {folder}/api-ca.pem",
             "[api_tls]",
@@ -245,9 +241,9 @@ def _issue(
             f'# client_authority = "{folder}/api-ca.pem"',
         )
     for name in dict.fromkeys(clients):
-        authority = ensure_authority(folder, "api-ca", cluster_id, now)
-        write(folder, f"client-{name}", make_client(authority, name, now=now, days=days))
-        yield f"# in the grant for {folder}/client-{name}.pem and .key", f'proofs = ["{client_proof(name)}"]'
+        authority = issuing.ensure_authority(folder, "api-ca", cluster_id, now)
+        issuing.write(folder, f"client-{name}", issuing.make_client(authority, name, now=now, days=days))
+        yield f"# in the grant for {folder}/client-{name}.pem and .key", f'proofs = ["{issuing.client_proof(name)}"]'
 
 
 @tls_app.command(

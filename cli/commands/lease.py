@@ -36,7 +36,7 @@ from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, advised, completed
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
-from garbagetruck.client import Lease, LeaseRequest, Listing, SessionRecord, Truck
+from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused
 
@@ -338,11 +338,8 @@ async def _of_sessions(truck: Truck, ids: Sequence[str]) -> set[str]:
 @command(app, "get", examples=["garbagetruck lease get ID -o json"])
 def get(invocation: Invocation, lease_id: Annotated[str, typer.Argument(metavar="ID", help="The lease.")]) -> None:
     """Show one lease, also for some time after its end."""
-
-    async def work(truck: Truck) -> shapes.Fields:
-        return shapes.lease(await truck.get_lease(lease_id))
-
-    print_one(invocation.output, call(invocation, work), (*COLUMNS, KIND), "id")
+    lease = call(invocation, lambda truck: truck.get_lease(lease_id))
+    print_one(invocation.output, shapes.lease(lease), (*COLUMNS, KIND), "id")
 
 
 @command(
@@ -488,11 +485,8 @@ def list_sessions(
 
     A session is a program's heartbeat, which renews all its leases at once.
     """
-
-    def listing(truck: Truck, size: int) -> Listing[SessionRecord]:
-        return truck.sessions.list(holder=holder, page_size=size)
-
-    print_listing(invocation, "sessions", across_namespaces(invocation, listing), shapes.to_json, SESSION_COLUMNS, "id")
+    listing = across_namespaces(invocation, lambda truck, size: truck.sessions.list(holder=holder, page_size=size))
+    print_listing(invocation, "sessions", listing, shapes.to_json, SESSION_COLUMNS, "id")
 
 
 @command(session_app, "get", examples=["garbagetruck session get ID -o json"])

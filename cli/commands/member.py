@@ -127,13 +127,6 @@ def _client_of_the_rest(invocation: Invocation, others: Iterable[str]) -> Truck 
     return None
 
 
-def _votes(member: Member | None) -> bool:
-    if member is None:
-        note("It was removed again meanwhile.")
-        raise typer.Exit(Exit.REFUSED)
-    return member.role is MemberRole.VOTER
-
-
 async def _wait(invocation: Invocation, truck: Truck, member_id: str, timeout_ms: int, *, joins: bool) -> None:
     """Wait until the member votes, or is gone. Print each new reason for the delay, and exit on timeout."""
     doing, undone = ("joins", "has no vote yet") if joins else ("leaves", "is still a member")
@@ -149,7 +142,10 @@ async def _wait(invocation: Invocation, truck: Truck, member_id: str, timeout_ms
                 else:
                     reached = True
                     member = next((each for each in members if each.id == member_id), None)
-                    if _votes(member) if joins else member is None:
+                    if joins and member is None:
+                        note("It was removed again meanwhile.")
+                        raise typer.Exit(Exit.REFUSED)
+                    if member is None or (joins and member.role is MemberRole.VOTER):
                         return
                     begins = f"{member_id} {doing}: "
                     delay = next((each for each in status.warnings if each.startswith(begins)), printed)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from itertools import chain
 from pathlib import Path
-from typing import IO, TypeGuard, assert_never
+from typing import IO, assert_never
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
@@ -103,17 +103,14 @@ def _read(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Ite
             return tables.read_psql(text, column)
         case Format.JSON:
             name = getattr(file, "name", None)
-            return documents.read_json(text, column, Path(name) if _is_file(name) else None)
+            path = Path(name) if isinstance(name, str) and Path(name).is_file() else None
+            return documents.read_json(text, column, path)
         case Format.S3_LS:
             return s3.read_ls(text)
         case Format.S3_INVENTORY:
             return s3.read_inventory(text)
         case _:
             assert_never(found)
-
-
-def _is_file(name: object) -> TypeGuard[str]:
-    return isinstance(name, str) and Path(name).is_file()
 
 
 def _read_nul(text: Text) -> Iterator[Row]:
