@@ -217,9 +217,8 @@ def _issue(
     now = dt.datetime.now(dt.UTC)
     for name in dict.fromkeys(nodes):
         authority = issuing.ensure_authority(folder, "ca", cluster_id, now)
-        issuing.write(
-            folder, name, issuing.make_node(authority, cluster_id=cluster_id, node_id=name, now=now, days=days)
-        )
+        signed = issuing.make_node(authority, cluster_id=cluster_id, node_id=name, now=now, days=days)
+        issuing.write(folder, name, signed)
         yield (
             f"# in the configuration of {name}",
             "[raft]",

@@ -387,9 +387,6 @@ def _print_each(
         raise typer.Exit(exit_code(next(iter(refused.values()))))
 
 
-KILL_AFTER_DEFAULT = "5s"
-
-
 @command(
     app,
     "exec",
@@ -410,9 +407,7 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
-    kill_after: Annotated[
-        int, duration(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")
-    ] = KILL_AFTER_DEFAULT,  # type: ignore[assignment]  # typer runs the parser over defaults, too
+    kill_after: Annotated[int, duration(help="Time between SIGTERM and SIGKILL. Choose a longer --grace.")] = "5s",  # type: ignore[assignment]  # typer runs the parser over defaults, too
     pass_credentials: Annotated[
         bool, typer.Option("--pass-credentials", help="Let COMMAND call the cluster with your token or certificate.")
     ] = False,

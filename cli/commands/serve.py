@@ -52,8 +52,6 @@ def serve(
 
 # -- up ----------------------------------------------------------------------------------------------------------------
 
-READY_TIMEOUT_DEFAULT = "10m"
-
 Storage = Annotated[
     str,
     typer.Option(
@@ -102,9 +100,7 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     postgres: Postgres = "",
     fresh: Annotated[bool, typer.Option("--fresh", help="Begin with an empty cluster. DIR/files stays.")] = False,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that exits.")] = False,
-    ready_timeout: Annotated[
-        int, duration("--ready-timeout", help="How long the nodes may take to start.")
-    ] = READY_TIMEOUT_DEFAULT,  # type: ignore[assignment]
+    ready_timeout: Annotated[int, duration("--ready-timeout", help="How long the nodes may take to start.")] = "10m",  # type: ignore[assignment]
     file_root: FileRoots = None,
     handlers: Handlers = None,
     grants: Annotated[
