@@ -4,7 +4,7 @@ from typing import Any
 
 from garbagetruck.chaos.mutants.mutant import in_programs, mutant
 from garbagetruck.chaos.mutants.patch import Patch
-from garbagetruck.client import worker
+from garbagetruck.client.worker import protocol
 from garbagetruck.client.worker.tasks import Task
 from garbagetruck.cluster.cleanup.registry import Registered
 from garbagetruck.cluster.cleanup.reports import Unanswered
@@ -18,12 +18,12 @@ SECOND_NS = 1_000_000_000
 @mutant(guard="worker: Begin", breaks="I5", catcher=AFTER_ITS_CLAIM)
 def a_worker_deletes_without_permission(patch: Patch) -> None:
     """A worker that comes back runs a task that Begin has refused, although the name may be in use again."""
-    begin = vars(worker)["_Worker"]._send_begins
+    begin = vars(protocol)["_Worker"]._send_begins
 
     async def granted(self: Any, ids: list[str]) -> list[int]:
         return [each or self._connection.world.boottime_ns() + SECOND_NS for each in await begin(self, ids)]
 
-    patch.setattr(vars(worker)["_Worker"], "_send_begins", granted)
+    patch.setattr(vars(protocol)["_Worker"], "_send_begins", granted)
 
 
 @mutant(guard="worker: the deadline", breaks="I5", catcher=AFTER_ITS_CLAIM)

@@ -1,5 +1,6 @@
 """The import package is made of links in a checkout; docs/decisions/0001-import-package-by-symlinks.md says why."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -41,6 +42,11 @@ def test_every_folder_of_the_product_is_a_package() -> None:
     folders = {path.parent for path in handwritten_modules() if path.parts[0] in PRODUCT_FOLDERS}
     missing = [str(folder) for folder in sorted(folders) if not (ROOT / folder / "__init__.py").is_file()]
     assert missing == []
+
+
+@pytest.mark.parametrize("path", sorted(ROOT.glob("client/**/__init__.py")), ids=lambda path: path.parent.name)
+def test_front_page_of_the_client_defines_nothing(path: Path) -> None:
+    assert re.findall(r"(?m)^(?:class|def|async def) (\w+)", path.read_text()) == [], "give them a module"
 
 
 def test_machine_import_loads_no_client_or_grpc() -> None:

@@ -44,7 +44,7 @@ async def test_i11_interrupted_settle_fails_then_resumes(
             return outcomes
 
         monkeypatch.setattr(api.gateway, "submit", submit_once)
-        monkeypatch.setattr("garbagetruck.client.connection.LAST_ATTEMPT_S_MIN", 60)  # no retries
+        monkeypatch.setattr("garbagetruck.client.connection.connection.LAST_ATTEMPT_S_MIN", 60)  # no retries
         broken = await retry_all(api)
         assert broken.exit_code in {3, 7}, broken.output
         reported = json.loads(broken.stdout)

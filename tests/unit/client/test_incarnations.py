@@ -33,7 +33,7 @@ async def test_answer_from_older_incarnation_is_rejected(node: Node, clock: Fake
     async with truck_of([node], clock) as truck:
         await truck.status()
         header.incarnation = 2
-        monkeypatch.setattr("garbagetruck.client.connection.LAST_ATTEMPT_S_MIN", 60)  # no retries
+        monkeypatch.setattr("garbagetruck.client.connection.connection.LAST_ATTEMPT_S_MIN", 60)  # no retries
         node.answer("GetStatus", cluster_pb2.GetStatusResponse(header=header))
         with pytest.raises(Unavailable, match="incarnation 2 of cluster c"):
             await truck.status(timeout=30)

@@ -138,7 +138,7 @@ async def test_simultaneous_tasks_share_calls(leader, truck, node):
 
 
 async def test_prefetched_tasks_wait_for_slot(leader, truck, node, clock, monkeypatch):
-    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.WAIT_S_MAX", 60)
     running, counts = set(), []
 
     async def function(task):
@@ -161,8 +161,8 @@ async def test_answers_are_batched_only_while_tasks_wait(leader, truck, node, mo
         await asyncio.sleep(0)
         ended.append(task)
 
-    monkeypatch.setattr("garbagetruck.client.worker.GATHER_S", 600)
-    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 600)
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.GATHER_S", 600)
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.WAIT_S_MAX", 600)
     async with working(truck, function, concurrency=1) as worker:
         assert outcome(await leader.ask()) == "done"
         sent = {leader.send() for _ in range(5)}
@@ -176,7 +176,7 @@ async def test_answers_are_batched_only_while_tasks_wait(leader, truck, node, mo
 
 
 async def test_hanging_function_holds_only_its_slot(leader, truck, monkeypatch):
-    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 60)
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.WAIT_S_MAX", 60)
     hanging = Blocking()
     async with working(truck, lambda task: task.path == "hangs" and hanging(task), concurrency=2):
         _, *others = [leader.send(path=path) for path in ("hangs", *"abcdefgh")]
@@ -185,7 +185,7 @@ async def test_hanging_function_holds_only_its_slot(leader, truck, monkeypatch):
 
 
 async def test_task_waiting_too_long_is_not_started(leader, truck, monkeypatch):
-    monkeypatch.setattr("garbagetruck.client.worker.WAIT_S_MAX", 600)
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.WAIT_S_MAX", 600)
     function, leader.remaining_ms = Blocking(), 100
     async with working(truck, function, concurrency=1):
         _, waiting = leader.send(), leader.send()
@@ -196,7 +196,7 @@ async def test_task_waiting_too_long_is_not_started(leader, truck, monkeypatch):
 
 async def test_simultaneous_tasks_share_root_check(leader, truck, tmp_path, monkeypatch):
     checks = []
-    monkeypatch.setattr("garbagetruck.client.worker.host_id", lambda root: checks.append(root) or host_id(root))
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.host_id", lambda root: checks.append(root) or host_id(root))
     async with working(truck, lambda task: 1, root=tmp_path):
         for task_id in [leader.send() for _ in range(8)]:
             assert outcome(await leader.answer_to(task_id)) == "done"
@@ -286,7 +286,7 @@ async def test_replaced_root_stops_worker_before_task(leader, truck, tmp_path, n
 
 
 async def test_frozen_node_fails_over_only_polls(three, clock, monkeypatch):
-    monkeypatch.setattr("garbagetruck.client.worker.POLL_S_MAX", 0.2)
+    monkeypatch.setattr("garbagetruck.client.worker.protocol.POLL_S_MAX", 0.2)
     leader = Dispatcher(*three)
     three[0].answer("Poll", leader.poll, hang)
     for each in three:
