@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from typing import Any, Concatenate, ParamSpec
 
+from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.client.connection.portal import SyncMethod
 
 P = ParamSpec("P")
@@ -85,8 +86,7 @@ def _delayed_sigterm() -> Iterator[None]:
         if signal.getsignal(signal.SIGTERM) is interrupt:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-    if hasattr(os, "register_at_fork"):  # in a child, our handler would not run until a blocking call has returned
-        os.register_at_fork(after_in_child=restore)
+    at_fork(ForkStep.SIGTERM, in_child=restore)  # there our handler would wait for a blocking call to return
     signal.signal(signal.SIGTERM, interrupt)
     try:
         yield

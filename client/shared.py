@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from typing_extensions import override
 
+from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.client.calls.keeps import Kept, Key
 from garbagetruck.client.connection.members import Known
 from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, let_grpc_stop
@@ -96,14 +97,10 @@ class SharedClient(TemporaryCalls):
                 self._trucks.pop(key).close()
 
     def _add_hooks(self) -> None:
-        """After the first connection's own hook, so that this one runs before it."""
         if not self._has_hooks:
             self._has_hooks = True
             atexit.register(self._close_for_now)
-            if hasattr(os, "register_at_fork"):
-                os.register_at_fork(
-                    before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._after_fork_in_child
-                )
+            at_fork(ForkStep.SHARED_CLIENT, before=self._before_fork, in_parent=self._after_fork, in_child=self._forget)
 
     def _before_fork(self) -> None:
         self._lock.acquire()  # until after the fork, so that no other thread connects again
@@ -125,7 +122,7 @@ class SharedClient(TemporaryCalls):
                 self._reopening.start()
         self._lock.release()
 
-    def _after_fork_in_child(self) -> None:
+    def _forget(self) -> None:
         self._lock, self._keeps = threading.RLock(), None
 
 

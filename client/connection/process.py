@@ -22,7 +22,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from garbagetruck.base.forking import SETTING, fork_handlers_are_off, turn_fork_handlers_off
+from garbagetruck.base.forking import SETTING, ForkStep, at_fork, fork_handlers_are_off, turn_fork_handlers_off
 from garbagetruck.client.connection.tracebacks import HIDDEN
 from garbagetruck.client.logs import CLIENT_THREAD, logger_of
 from garbagetruck.client.world import monotonic_s
@@ -200,9 +200,9 @@ class _Process:
 
     def _watch_forks(self) -> None:
         """Begins with the first connection, since an import must change nothing."""
-        if not self._watches_forks and hasattr(os, "register_at_fork"):
+        if not self._watches_forks:
             self._watches_forks = True
-            os.register_at_fork(before=self._before_fork, after_in_parent=self._after_fork, after_in_child=is_forked)
+            at_fork(ForkStep.CONNECTIONS, before=self._before_fork, in_parent=self._after_fork, in_child=is_forked)
             atexit.register(self.wait_for_exits)  # also, a child that was forked from C may not have found out yet
 
     def _before_fork(self) -> None:

@@ -1,21 +1,59 @@
-"""Imports gRPC at its first use, and turns its fork handlers off before that.
+"""What happens at a fork: our own steps, in the order of `ForkStep`, and none of gRPC's. An import changes nothing.
 
-The handlers restart gRPC's threads in a forked child, where they crash on the parent's calls even if the child never
+gRPC's fork handlers restart its threads in a child, where they crash on the parent's calls even if the child never
 uses gRPC. But other libraries rely on them, and gRPC reads the setting only once for the whole process: on its import,
-or in older versions with its first channel. So importing the client must neither import gRPC nor change the setting.
+or in older versions with its first channel. So the client imports gRPC at its first use, and turns them off just before.
 """
 
 import os
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cache
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import Enum, auto
+from functools import cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 SETTING = "GRPC_ENABLE_FORK_SUPPORT"
 POLLER_STACK_BYTES = 1 << 20
+
+
+class ForkStep(Enum):
+    """Before a fork the steps run in this order, and after it in the reverse order."""
+
+    SHARED_CLIENT = auto()
+    """The process's own client closes if it is idle. No thread can connect it again until the fork is over."""
+    CONNECTIONS = auto()
+    """If all are closed by now, gRPC's threads are waited for. Otherwise the child refuses to use gRPC."""
+    LOCKS = auto()
+    """A child inherits the locks of the blocks that are open now, and no later ones."""
+    SIGTERM = auto()
+    """The child of a synchronous worker gets the default action back."""
+
+
+Hook = Callable[[], object] | None
+_HOOKS: dict[ForkStep, dict[str, Hook]] = {}
+
+
+def at_fork(step: ForkStep, *, before: Hook = None, in_parent: Hook = None, in_child: Hook = None) -> None:
+    """Set what a step does before a fork, and after it. Call it at first use, never on import."""
+    _HOOKS[step] = {"before": before, "after_in_parent": in_parent, "after_in_child": in_child}
+    _register()
+
+
+@cache
+def _register() -> None:
+    if hasattr(os, "register_at_fork"):
+        moments = ("before", "after_in_parent", "after_in_child")
+        os.register_at_fork(**{moment: partial(_run_steps, moment) for moment in moments})
+
+
+def _run_steps(moment: str) -> None:
+    with ExitStack() as stack:  # it calls the last one first, and goes on after an exception such as Ctrl-C
+        for step in reversed(ForkStep) if moment == "before" else ForkStep:
+            if step in _HOOKS and (hook := _HOOKS[step][moment]):
+                stack.callback(hook)
 
 
 @cache

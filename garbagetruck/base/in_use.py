@@ -13,9 +13,10 @@ import struct
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import lru_cache
 from pathlib import Path
 
+from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.base.mounts import views
 from garbagetruck.base.platforms import IS_LINUX, fcntl
 
@@ -51,7 +52,7 @@ class _IdFile:
     """A descriptor, which is closed with the last block that uses it."""
 
     def __init__(self, name: str) -> None:
-        _watch_forks()
+        at_fork(ForkStep.LOCKS, before=_FILES.clear, in_parent=_FILES.clear, in_child=_FILES.clear)
         self.descriptor, self.pid = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.getpid()
         os.set_inheritable(self.descriptor, True)
         mark = os.lseek(self.descriptor, 1 + int.from_bytes(os.urandom(3)), os.SEEK_SET)
@@ -68,12 +69,6 @@ def _close(descriptor: int, mark: int) -> None:
 _FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
 """The latest of each root, unless a fork has followed."""
 _OPEN: weakref.WeakSet[_IdFile] = weakref.WeakSet()
-
-
-@cache
-def _watch_forks() -> None:
-    """A child inherits the locks of that moment, and no later ones. An import must change nothing, so this is late."""
-    os.register_at_fork(before=_FILES.clear, after_in_parent=_FILES.clear, after_in_child=_FILES.clear)
 
 
 class Lock:

@@ -72,3 +72,9 @@ def test_no_assertion_has_side_effect() -> None:
         if isinstance(node, ast.Assert) and any(map(has_effect, ast.walk(node.test)))
     ]
     assert found == [], "do it before, and assert what it gave"
+
+
+def test_one_module_registers_fork_hooks() -> None:
+    product = [path for path in handwritten_modules() if path.parts[0] != "tests"]
+    found = [str(path) for path in product if "register_at_fork" in (ROOT / path).read_text(encoding="utf-8")]
+    assert found == ["garbagetruck/base/forking.py"], "add a `ForkStep` there"

@@ -52,6 +52,18 @@ def test_import_changes_nothing():
     assert printed_by(program) == "True False []"
 
 
+def test_steps_keep_their_order_whoever_comes_first_or_fails():
+    program = """
+        from garbagetruck.base.forking import ForkStep, at_fork
+        for step in (ForkStep.CONNECTIONS, ForkStep.SHARED_CLIENT, ForkStep.LOCKS):
+            fail = lambda step=step: print(step.name, flush=True) or 1 / 0
+            at_fork(step, before=fail, in_child=fail)
+        os.waitpid(os.fork() or os._exit(0), 0)
+    """
+    order = ["SHARED_CLIENT", "CONNECTIONS", "LOCKS"]
+    assert printed_by(program).split() == order + order[::-1]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="it counts threads in /proc")
 def test_connection_turns_handlers_off_for_its_process_only():
     program = """
