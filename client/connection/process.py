@@ -3,7 +3,7 @@
 - All open portals of a process share one thread, which ends with the last of them.
 - A forked child neither uses nor closes anything that its parent had open, also if no fork hook ran.
 - The garbage collector runs the program's finalizers on any thread, also on ours and on gRPC's. Those two never wait
-  for a call, and a caller stops waiting for them when they are stuck.
+  for a call, and a caller stops waiting for them when a finalizer blocks them.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import threading
 import time
 from contextlib import suppress
 from importlib import import_module
+from itertools import takewhile
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -42,7 +43,7 @@ GREEN_THREADS = (
 
 CHECK_S = 1.0
 STUCK_S_MAX = 15.0
-"""A caller that waits checks the thread this often, and gives up when it has been stuck for this long."""
+"""A caller that waits checks the thread this often, and gives up when it has been stuck in a finalizer for this long."""
 GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
 CONNECT_S_MAX = 6.0
@@ -118,7 +119,10 @@ class ClientThread(threading.Thread):
             self.loop.call_soon_threadsafe(self._note_progress)
         if self._stuck_s <= STUCK_S_MAX:
             return ""
-        return f"the client's thread is stuck{''.join(map(_program_on, (self, *_pollers())))}"
+        if where := "".join(map(_program_on, (self, *_pollers()))):
+            return f"the client's thread is stuck{where}"
+        self._stuck_s = 0.0  # it is only slow, as in a throttled container
+        return ""
 
     def _note_progress(self) -> None:
         if not any(map(_program_on, _pollers())):
@@ -130,7 +134,10 @@ def _pollers() -> list[threading.Thread]:
 
 
 def _program_on(thread: threading.Thread) -> str:
-    """Where a thread of ours or of gRPC runs the program's code, as a clause; empty if it runs none."""
+    """Where a thread of ours or of gRPC runs the program's code, as a clause; empty if it runs none.
+
+    An import runs modules and import hooks, so within one only `__del__` and `weakref.finalize` count.
+    """
     if pauses_collector := sys.version_info < (3, 11, 9) and gc.isenabled():
         gc.disable()  # there a finalizer within the next call can freeze Python
     try:
@@ -138,10 +145,14 @@ def _program_on(thread: threading.Thread) -> str:
     finally:
         if pauses_collector:
             gc.enable()
-    for frame, line in walk_stack(top) if top else ():
-        if frame.f_code.co_qualname == "Thread.run":
-            break
-        if not f"{frame.f_globals.get('__name__')}.".startswith((*HIDDEN, "threading.", "selectors.")):
+    stack = list(takewhile(lambda each: each[0].f_code.co_qualname != "Thread.run", walk_stack(top) if top else ()))
+    is_finalizing = any(frame.f_code.co_qualname.endswith(("__del__", "finalize.__call__")) for frame, _ in stack)
+    if not is_finalizing and any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in stack):
+        return ""
+    for frame, line in stack:
+        module = str(frame.f_globals.get("__name__"))
+        is_standard = module.partition(".")[0] in sys.stdlib_module_names
+        if not f"{module}.".startswith((*HIDDEN, "threading.")) and (is_finalizing or not is_standard):
             return f" in a finalizer of this program, at {frame.f_code.co_filename}:{line}"
     return ""
 

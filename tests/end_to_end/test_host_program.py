@@ -325,6 +325,22 @@ def output_of(source):
     return ran.stdout.strip(), ran.stderr
 
 
+@pytest.mark.parametrize(("slow", "told"), [("time.sleep(1)", "done"), ("Stuck()", "stuck in a finalizer")])
+def test_slow_import_is_waited_for_unless_a_finalizer_blocks_it(truck, slow, told):
+    assert told in output_of(f"""
+        from garbagetruck.client.connection import portal, process
+        process.STUCK_S_MAX = process.CHECK_S = portal.CHECK_S = 0.05
+        class Stuck:
+            def __del__(self): time.sleep(1)
+        sys.addaudithook(lambda event, given: event == "import" and given[0] == "grpc._channel" and {slow})
+        try:
+            with garbagetruck.temp_file():
+                print("done")
+        except garbagetruck.OutcomeUnknown as error:
+            print(error)
+    """)[0]
+
+
 def test_i17_fork_from_c_is_refused_and_harms_nobody(truck):
     out, _ = output_of("""
         with garbagetruck.temp_file():
