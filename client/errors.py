@@ -1,9 +1,9 @@
 """The client's exceptions, and the tables that map the API's reasons and gRPC's statuses to them.
 
 - `Refused` changed nothing and will be refused again.
-- `Unavailable` changed nothing and may succeed later.
+- `Unavailable` changed nothing and may succeed later. A slow read (`DeadlineExceeded`) is one of these.
 - `OutcomeUnknown` may or may not have been applied.
-- The rest are a slow read (`DeadlineExceeded`), a loss (`LeaseLost`, `SessionLost`) and a bug (`ServerFault`).
+- The rest are a loss (`LeaseLost`, `SessionLost`) and a bug (`ServerFault`).
 
 Every reason of the API has a class here. An unknown reason from a newer server falls back to the class of its gRPC
 status, never to a milder one. This module does not import gRPC.
@@ -65,8 +65,8 @@ class OutcomeUnknown(GarbageTruckError):
     """Sent, but not answered before the deadline: it may or may not have been applied."""
 
 
-class DeadlineExceeded(GarbageTruckError, TimeoutError):
-    """A read was not answered before the deadline."""
+class DeadlineExceeded(Unavailable, TimeoutError):
+    """A read was not answered before the deadline, and its node showed no other trouble."""
 
 
 class ServerFault(GarbageTruckError):
@@ -369,7 +369,7 @@ BY_CODE: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "UNAVAILABLE": Unavailable,
         "DATA_LOSS": ServerFault,
         "UNAUTHENTICATED": Unauthenticated,
-        # The API answers UNKNOWN for an unknown outcome. CANCELLED means that the server stopped during the call.
+        # The API answers UNKNOWN for an unknown outcome. A call that is CANCELLED is retried: see `code_of`.
         "UNKNOWN": OutcomeUnknown,
         "CANCELLED": OutcomeUnknown,
     }

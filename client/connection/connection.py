@@ -456,7 +456,7 @@ class Connection:
         """Make one unary call, with retries, within `timeout_s` seconds.
 
         Raises a `Refused` as soon as a node says so; at the deadline `OutcomeUnknown` when it `mutates` and may have
-        been applied, otherwise `Unavailable`, or `DeadlineExceeded` when no node said anything. `uncertain_ns`: when an
+        been applied, otherwise `Unavailable`, or `DeadlineExceeded` if its node was only silent. `uncertain_ns`: when an
         earlier call was sent that may have applied the same request. `renews`: see `attempt_s`.
         """
 
@@ -485,6 +485,7 @@ class Connection:
         deadline = loop.time() + timeout_s
         backoff = CallBackoff(self.world.random)
         last: GarbageTruckError | None = None
+        outages: dict[str, Unavailable] = {}
         failures, remaining_s = 0, timeout_s
         while remaining_s > 0:
             endpoint = self._endpoints.current
@@ -514,7 +515,7 @@ class Connection:
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
                 raise final_error(self._explained(error), unknown=unknown) from failure
-            last, failures = error, failures + 1
+            last, failures = _telling(error, endpoint.address, outages), failures + 1
             delay_s = self._move_on(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
                 break
@@ -732,6 +733,15 @@ def _errors_without_channels() -> Iterator[None]:
         raise
 
 
+def _telling(error: GarbageTruckError, address: str, outages: dict[str, Unavailable]) -> GarbageTruckError:
+    """A node that was away, as in a restart, may be back too late to answer. Then its outage is the cause."""
+    if isinstance(error, DeadlineExceeded):
+        return outages.get(address, error)
+    if isinstance(error, Unavailable):
+        outages[address] = error
+    return error
+
+
 def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:
     uncertain_since_ns = attempts.uncertain_since_ns
     if uncertain_since_ns is None:
@@ -741,7 +751,7 @@ def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> R
 
 def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     """Choose the call's error. `last` ended the last attempt; `unknown`: some attempt may have been applied."""
-    decided = not isinstance(last, Unavailable | DeadlineExceeded | OutcomeUnknown | RequestTooOld)
+    decided = not isinstance(last, Unavailable | OutcomeUnknown | RequestTooOld)
     if not unknown or (decided and last.reason not in BEFORE_THE_LOG) or isinstance(last, OutcomeUnknown):
         return last
     message = f"it may have been applied: no answer before the deadline, and then: {last.message}"

@@ -49,11 +49,13 @@ def code_of(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
     """The call's status, but UNAVAILABLE for a broken stream.
 
     gRPC reports a reset as INTERNAL, CANCELLED, RESOURCE_EXHAUSTED or PERMISSION_DENIED, although no node said that.
+    CANCELLED is also what a server that stops during a call leaves behind.
     """
     is_from_node = any(key == DETAILS_KEY for key, _ in error.trailing_metadata() or ())
     if is_from_node or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return error.code()
-    return grpc.StatusCode.UNAVAILABLE if BROKEN_STREAM.search(error.details() or "") else error.code()
+    is_broken = error.code() is grpc.StatusCode.CANCELLED or BROKEN_STREAM.search(error.details() or "")
+    return grpc.StatusCode.UNAVAILABLE if is_broken else error.code()
 
 
 def is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:

@@ -327,7 +327,9 @@ def output_of(source):
 
 @pytest.mark.parametrize(("slow", "told"), [("time.sleep(1)", "done"), ("Stuck()", "stuck in a finalizer")])
 def test_slow_import_is_waited_for_unless_a_finalizer_blocks_it(truck, slow, told):
-    assert told in output_of(f"""
+    assert (
+        told
+        in output_of(f"""
         from garbagetruck.client.connection import portal, process
         process.STUCK_S_MAX = process.CHECK_S = portal.CHECK_S = 0.05
         class Stuck:
@@ -339,6 +341,7 @@ def test_slow_import_is_waited_for_unless_a_finalizer_blocks_it(truck, slow, tol
         except garbagetruck.OutcomeUnknown as error:
             print(error)
     """)[0]
+    )
 
 
 def test_i17_fork_from_c_is_refused_and_harms_nobody(truck):

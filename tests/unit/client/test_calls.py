@@ -122,6 +122,18 @@ async def test_silence_after_a_read_is_an_exceeded_deadline(node: Node, clock: F
         with pytest.raises(DeadlineExceeded) as caught:
             await truck.get_lease("lease-1", timeout=0.2)
     assert isinstance(caught.value, TimeoutError)
+    assert isinstance(caught.value, Unavailable)  # as a block that begins with a read promises
+
+
+@pytest.mark.parametrize(
+    "first", [unavailable("STARTING"), lambda _, context: context.abort(grpc.StatusCode.CANCELLED)]
+)
+async def test_read_at_a_restarting_node_is_unavailable(node, clock, first):
+    node.answer("GetLease", first, hang)
+    async with truck_of([node], clock) as truck:
+        with pytest.raises(Unavailable) as caught:
+            await truck.get_lease("lease-1", timeout=0.5)
+    assert type(caught.value) is Unavailable
 
 
 async def test_unapplied_call_raises_unavailable(node: Node, clock: FakeClock) -> None:

@@ -196,7 +196,9 @@ async def test_task_waiting_too_long_is_not_started(leader, truck, monkeypatch):
 
 async def test_simultaneous_tasks_share_root_check(leader, truck, tmp_path, monkeypatch):
     checks = []
-    monkeypatch.setattr("garbagetruck.client.worker.protocol.host_id", lambda root: checks.append(root) or host_id(root))
+    monkeypatch.setattr(
+        "garbagetruck.client.worker.protocol.host_id", lambda root: checks.append(root) or host_id(root)
+    )
     async with working(truck, lambda task: 1, root=tmp_path):
         for task_id in [leader.send() for _ in range(8)]:
             assert outcome(await leader.answer_to(task_id)) == "done"
