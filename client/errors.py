@@ -5,8 +5,8 @@
 - `OutcomeUnknown` may or may not have been applied.
 - The rest are a loss (`LeaseLost`, `SessionLost`) and a bug (`ServerFault`).
 
-Every reason of the API has a class here. An unknown reason from a newer server falls back to the class of its gRPC
-status, never to a milder one. This module does not import gRPC.
+Every reason of the API has a class here, which mostly has its name. An unknown reason from a newer server falls back to
+the class of its gRPC status, never to a milder one. This module does not import gRPC.
 """
 
 from collections.abc import Mapping
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 
 from garbagetruck.base.printing import printable, without_tickets
+from garbagetruck.v1.error_pb2 import ErrorReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +42,8 @@ class GarbageTruckError(Exception):
         self.message = printable(without_tickets(message))
         """One sentence for people, with unprintable characters escaped. `metadata` has the true values."""
         super().__init__(self.message)
-        self.reason = reason
-        """An `ErrorReason` of error.proto, such as "LEASE_ENDED". Empty if the client made this error."""
+        self.reason = reason or _REASON_OF.get(type(self), "")
+        """An `ErrorReason` of error.proto, such as "LEASE_ENDED". Empty if none fits, as for a loss or no answer."""
         self.metadata: Mapping[str, str] = dict(metadata)  # a plain one, so that the error can be pickled
         """What the server added, for example the endpoint of the leader."""
         self.advice = metadata.get("advice", "")
@@ -283,75 +284,35 @@ def invalid(field: str, problem: str) -> InvalidArgument:
     return InvalidArgument(message, violations=(FieldViolation(field, message),))
 
 
+_NAMED_OTHERWISE = {
+    "NOT_LEADER": Unavailable,
+    "NO_LEADER": Unavailable,
+    "NO_QUORUM": Unavailable,
+    "OVERLOADED": Unavailable,
+    "RATE_LIMITED": Unavailable,
+    "DRAINING": Unavailable,
+    "DEADLINE_NOT_SEALED": Unavailable,
+    "STARTING": Unavailable,
+    "REQUEST_TABLE_FULL": Unavailable,
+    "STORAGE_AWAY": Unavailable,
+    "SNAPSHOT_NOT_TAKEN": Unavailable,
+    "MEMBER_UNREACHABLE": Unavailable,
+    "HANDLER_DISABLED": Unavailable,
+    "OWNER_UNKNOWN": Unavailable,
+    "TICKET_LOST": PreconditionFailed,
+    "EVENT_INDEX_TOO_OLD": EventsLost,
+    "INTERNAL": ServerFault,
+}
 BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
     {
-        "NOT_LEADER": Unavailable,
-        "NO_LEADER": Unavailable,
-        "NO_QUORUM": Unavailable,
-        "OVERLOADED": Unavailable,
-        "RATE_LIMITED": Unavailable,
-        "DRAINING": Unavailable,
-        "DEADLINE_NOT_SEALED": Unavailable,
-        "STARTING": Unavailable,
-        "REQUEST_TABLE_FULL": Unavailable,
-        "STORAGE_AWAY": Unavailable,
-        "SNAPSHOT_NOT_TAKEN": Unavailable,
-        "MEMBER_UNREACHABLE": Unavailable,
-        "HANDLER_DISABLED": Unavailable,
-        "OWNER_UNKNOWN": Unavailable,
-        "OUTCOME_UNKNOWN": OutcomeUnknown,
-        "INVALID_ARGUMENT": InvalidArgument,
-        "UNKNOWN_HANDLER": UnknownHandler,
-        "REQUEST_ID_REUSED": RequestIdReused,
-        "LEASE_NOT_FOUND": LeaseNotFound,
-        "SESSION_NOT_FOUND": SessionNotFound,
-        "RESOURCE_NOT_FOUND": ResourceNotFound,
-        "GONE": Gone,
-        "TICKET_LOST": PreconditionFailed,
-        "NAMESPACE_NOT_FOUND": NamespaceNotFound,
-        "HOLD_NOT_FOUND": HoldNotFound,
-        "CLEANUP_NOT_FOUND": CleanupNotFound,
-        "MEMBER_NOT_FOUND": MemberNotFound,
-        "SNAPSHOT_NOT_FOUND": SnapshotNotFound,
-        "LEASE_ENDED": LeaseEnded,
-        "SESSION_ENDED": SessionEnded,
-        "RESOURCE_IN_USE": ResourceInUse,
-        "RESOURCE_CHANGED": ResourceChanged,
-        "RESOURCE_BEING_CLEANED": ResourceBeingCleaned,
-        "CLEANUP_CONFLICT": CleanupConflict,
-        "KEPT_BY_OTHERS": KeptByOthers,
-        "TARGET_IN_USE": TargetInUse,
-        "TARGET_OVERLAPS": TargetOverlaps,
-        "HOLDER_MISMATCH": HolderMismatch,
-        "NOT_PAUSED": NotPaused,
-        "REQUEST_TOO_OLD": RequestTooOld,
-        "RESOURCE_HAS_OTHER_HOLDERS": ResourceHasOtherHolders,
-        "HOLD_CONFLICT": HoldConflict,
-        "STORES_DIFFER": StoresDiffer,
-        "NOT_DEAD_LETTER": NotDeadLetter,
-        "NAMESPACE_CHANGED": NamespaceChanged,
-        "MEMBER_EXISTS": MemberExists,
-        "MEMBERSHIP_CHANGE_PENDING": MembershipChangePending,
-        "LAST_VOTER": LastVoter,
-        "QUORUM_AT_RISK": QuorumAtRisk,
-        "TRANSFER_FAILED": TransferFailed,
-        "FEATURE_NOT_ENABLED": FeatureNotEnabled,
-        "STORAGE_ABSENT": StorageAbsent,
-        "STORAGE_REFUSED": StorageRefused,
-        "QUOTA_EXCEEDED": QuotaExceeded,
-        "STORAGE_LOW": StorageLow,
-        "MEMORY_LOW": MemoryLow,
-        "NAMESPACE_NOT_EMPTY": NamespaceNotEmpty,
-        "NOT_IN_GRACE": NotInGrace,
-        "HOST_IN_USE": HostInUse,
-        "FEATURE_NOT_BUILT": FeatureNotBuilt,
-        "EVENT_INDEX_TOO_OLD": EventsLost,
-        "UNAUTHENTICATED": Unauthenticated,
-        "PERMISSION_DENIED": PermissionDenied,
-        "INTERNAL": ServerFault,
+        reason: _NAMED_OTHERWISE.get(reason) or globals()[reason.title().replace("_", "")]
+        for reason in (name.removeprefix("ERROR_REASON_") for name in ErrorReason.keys()[1:])
     }
 )
-"""The class of every `ErrorReason` of the API."""
+"""The class of every `ErrorReason` of the API. That of "LEASE_ENDED" is `LeaseEnded`, and so on."""
+
+_REASON_OF = {kind: reason for reason, kind in BY_REASON.items() if kind not in (Unavailable, PreconditionFailed)}
+"""The reason of an error that this client raises by itself. The two that are left out stand for many reasons."""
 
 BY_CODE: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
     {

@@ -68,8 +68,7 @@ async def inspect_targets(
                 lambda stubs: stubs.resource.InspectTargets, request, timeout_s=caller.within_s(timeout), mutates=False
             )
         except FeatureNotBuilt as error:
-            message = "the node cannot inspect targets; upgrade every node to version 0.3"
-            raise FeatureNotBuilt(message, reason=error.reason) from error
+            raise FeatureNotBuilt("the node cannot inspect targets; upgrade every node to version 0.3") from error
         _add(found, answer.message)
     answers = iter(found.copy())
     found[:] = [next(answers) if was_sent else _NOT_TEXT for was_sent in is_text]

@@ -241,8 +241,7 @@ class Caller:
         except Unauthenticated:  # such a node knows the field, and must see the call as a sign of life (I12)
             return deadline - loop.time()
         if response.header.feature_level < level:
-            message = f"{feature} needs feature level {level}; upgrade every node of the cluster first"
-            raise FeatureNotEnabled(message, reason="FEATURE_NOT_ENABLED")
+            raise FeatureNotEnabled(f"{feature} needs feature level {level}; upgrade every node of the cluster first")
         return deadline - loop.time()
 
     async def default_holder(self, timeout: float | None) -> str:

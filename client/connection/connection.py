@@ -755,7 +755,7 @@ def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     if not unknown or (decided and last.reason not in BEFORE_THE_LOG) or isinstance(last, OutcomeUnknown):
         return last
     message = f"it may have been applied: no answer before the deadline, and then: {last.message}"
-    return OutcomeUnknown(message, reason="OUTCOME_UNKNOWN", metadata=last.metadata)
+    return OutcomeUnknown(message, metadata=last.metadata)
 
 
 def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:

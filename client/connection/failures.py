@@ -83,15 +83,16 @@ def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
     reason = info.reason if info.domain == DOMAIN else ""
     code_name = _CODE_NAMES.get(status.code, "UNKNOWN")
     kind = errors.BY_REASON.get(reason) or errors.BY_CODE.get(code_name, errors.OutcomeUnknown)
-    return kind(
+    error = kind(
         status.message or code_name,
-        reason=reason,
         metadata=dict(info.metadata),
         retry_after_s=None if retry is None else retry.retry_delay.seconds + retry.retry_delay.nanos / NS_PER_S,
         violations=tuple(
             errors.FieldViolation(violation.field, violation.description) for violation in bad_request.field_violations
         ),
     )
+    error.reason = reason  # not that of its class: an empty one shows that the status is a proxy's or gRPC's own
+    return error
 
 
 def may_have_effect(failure: BaseException) -> bool:

@@ -15,7 +15,7 @@ const grpc = require("@grpc/grpc-js");
 const { api, decode, encode, methodOf } = require("./api");
 const { Credentials } = require("./credentials");
 const { now } = require("./deadline");
-const { GarbageTruckError, isDenied } = require("./error");
+const { GarbageTruckError, isDenied, unknown } = require("./error");
 const { Members } = require("./members");
 
 const ATTEMPT_MS_MIN = 200;
@@ -54,6 +54,7 @@ const KINDS = {
 };
 
 const noMember = ({ address }) => new GarbageTruckError("unavailable", `${address} no longer answers for this cluster`);
+const unknownAfter = (error) => unknown(`it may have been applied: ${error.message}`);
 const same = (each) => each;
 const pathOf = (method) => `/garbagetruck.v1.${method.parent.name}/${method.name}`;
 
@@ -92,11 +93,6 @@ const heard = { incarnation: 0, answers: 0, onIncarnation: undefined };
 function follows(later, earlier) {
   const before = Number(earlier?.incarnation);
   return isSameCluster(later, earlier) && before > 0 && Number(later?.incarnation) > before;
-}
-
-function unknownAfter(error) {
-  const text = `it may have been applied: ${error.message}`;
-  return new GarbageTruckError("outcome-unknown", text, { reason: "OUTCOME_UNKNOWN" });
 }
 
 /** The error of a call, or of its item, whose earlier attempt may have been applied if `wasUncertain`. */

@@ -26,6 +26,11 @@ function invalid(field, problem) {
   return new GarbageTruckError("refused", `${field}: ${problem}`, { reason: "INVALID_ARGUMENT" });
 }
 
+/** Build the error for a call that may have been applied. */
+function unknown(message) {
+  return new GarbageTruckError("outcome-unknown", message, { reason: "OUTCOME_UNKNOWN" });
+}
+
 /** Returns a function that gives an error the stack of the present call of `called`, in place of this client's. */
 function callSite(called) {
   const site = {};
@@ -67,5 +72,5 @@ function sessionIsOver() {
 
 module.exports = {
   EventsLost, GarbageTruckError, callSite, invalid, isDenied, isGone, isLasting, isOver, isTooOld, mayHaveApplied,
-  sessionIsOver,
+  sessionIsOver, unknown,
 };

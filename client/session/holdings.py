@@ -86,8 +86,7 @@ class Holdings:
         if tracked.asked.unkeep and self._state.lost.is_given_back:  # a refusal would say that the keep still stands
             raise OutcomeUnknown(
                 f"the session was closed during the acquire of {tracked.asked.resource!r}, which may be erased now; "
-                "if it shall stay, acquire it in another session and keep it",
-                reason="OUTCOME_UNKNOWN",
+                "if it shall stay, acquire it in another session and keep it"
             )
         self._require_session()
 
@@ -109,7 +108,7 @@ class Holdings:
             raise self.loss()
         if self._state.lost.is_given_back:
             message = f"session {self._registration.session_id!r} was closed; open a new one"
-            raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "released"})
+            raise SessionEnded(message, metadata={"end_reason": "released"})
 
     def loss(self) -> SessionLost:
         """Build the exception for the loss of the session."""

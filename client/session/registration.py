@@ -364,8 +364,8 @@ class Registration:
         ):
             message = f"session {recovery.session_id} expired before the acquire was answered"
             if tracked.asked.unkeep:  # it was applied, so a refusal of its repetition would mislead
-                raise OutcomeUnknown(f"{message}, and the resource may be erased now", reason="OUTCOME_UNKNOWN")
-            raise SessionEnded(message, reason="SESSION_ENDED", metadata={"end_reason": "expired"})
+                raise OutcomeUnknown(f"{message}, and the resource may be erased now")
+            raise SessionEnded(message, metadata={"end_reason": "expired"})
         return answer
 
     async def release(self, tracked: TrackedLease, timeout: float | None, *, keep_resource: bool) -> None:

@@ -32,6 +32,19 @@ def test_a_reason_becomes_its_class_and_keeps_its_name(reason: str) -> None:
     assert error.message == f"because of {reason}"
 
 
+def test_own_error_has_the_reason_of_its_class_if_that_has_only_one():
+    kinds = (errors.EventsLost, errors.FeatureNotBuilt, errors.OutcomeUnknown, errors.Unavailable, errors.LeaseLost)
+    assert [kind("", reason="").reason for kind in kinds] == [
+        "EVENT_INDEX_TOO_OLD",
+        "FEATURE_NOT_BUILT",
+        "OUTCOME_UNKNOWN",
+        "",
+        "",
+    ]
+    assert errors.invalid("ttl", "is bad").reason == "INVALID_ARGUMENT"
+    assert error_of_status(status_pb2.Status(code=7)).reason == ""  # a proxy's refusal is no node's
+
+
 def test_advice_is_an_attribute():
     advising = refusal(grpc.StatusCode.NOT_FOUND, "NAMESPACE_NOT_FOUND", metadata={"advice": "namespace set"})
     assert error_of_status(advising).advice == "namespace set"
