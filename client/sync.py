@@ -347,9 +347,7 @@ class SyncTruck(SyncWrapper[Truck]):
         self, leases: One | SyncMany, *, ttl: Duration = 0.0, timeout: float | None = None
     ) -> float | list[float | GarbageTruckError]:
         """As `Truck.renew`."""
-        if isinstance(leases, One):
-            return self.portal.run(self.wrapped.renew(leases, ttl=ttl, timeout=timeout))
-        return self.portal.run(self.wrapped.renew(tuple(leases), ttl=ttl, timeout=timeout))
+        return self.portal.run(self.wrapped.renew(_as_given(leases), ttl=ttl, timeout=timeout))
 
     @overload
     def release(
@@ -381,18 +379,16 @@ class SyncTruck(SyncWrapper[Truck]):
         timeout: float | None = None,
     ) -> list[GarbageTruckError | None] | None:
         """As `Truck.release`."""
-        if isinstance(leases, One):
-            self.portal.run(
-                self.wrapped.release(
-                    leases, keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
-                )
-            )
-            return None
         return self.portal.run(
             self.wrapped.release(
-                tuple(leases), keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
+                _as_given(leases), keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
             )
         )
+
+
+def _as_given(leases: One | SyncMany) -> One | tuple[One, ...]:
+    """A list is copied on the caller's thread, because the call reads it on another."""
+    return leases if isinstance(leases, One) else tuple(leases)
 
 
 def connect_sync(

@@ -618,13 +618,11 @@ class Connection:
             raise self._explained(error) from failure
         except TimeoutError as silence:
             self._endpoints.failed(endpoint, silent=True)
-            message_text = f"{endpoint.address} sent nothing for {within_s:g} s"
-            raise Unavailable(message_text) from silence
+            raise Unavailable(f"{endpoint.address} sent nothing for {within_s:g} s") from silence
         finally:
             call.cancel()
         self._endpoints.failed(endpoint)
-        ended = f"{endpoint.address} ended the stream"
-        raise Unavailable(ended)
+        raise Unavailable(f"{endpoint.address} ended the stream")
 
     def _should_leave(self, endpoint: Endpoint, response: Any, *, is_first: bool) -> bool:
         """Leave the leader at once, and later a node without a leader: it may be cut off, and see no events."""

@@ -115,15 +115,12 @@ def addresses_of(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     parts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     addresses = tuple(dict.fromkeys(part.strip() for part in parts if part.strip()))
     if not addresses:
-        message = "no endpoint given; expected host:port, or several separated by commas"
-        raise ValueError(message)
+        raise ValueError("no endpoint given; expected host:port, or several separated by commas")
     if len(addresses) > ENDPOINTS_MAX:
-        message = f"{len(addresses)} endpoints given; at most {ENDPOINTS_MAX} are allowed"
-        raise ValueError(message)
+        raise ValueError(f"{len(addresses)} endpoints given; at most {ENDPOINTS_MAX} are allowed")
     for address in addresses:
         if not is_endpoint(address):
-            message = f"bad endpoint {address!r}; expected host:port with a port from 1 to {PORT_MAX}"
-            raise ValueError(message)
+            raise ValueError(f"bad endpoint {address!r}; expected host:port with a port from 1 to {PORT_MAX}")
     return addresses
 
 
@@ -159,8 +156,7 @@ class Endpoints:
         """Make the channels; connecting happens with the first call."""
         assert not self._endpoints, "opened twice"
         with small_stack_for_poller():
-            for address in self._addresses:
-                self._add(address)
+            self._endpoints += map(self.make, self._addresses)
         if (
             self._credentials.has_token
             and not self._credentials.uses_tls
@@ -186,8 +182,7 @@ class Endpoints:
     def current(self) -> Endpoint:
         """The node to ask next."""
         if not self._endpoints:
-            message = "not connected; use `async with garbagetruck.connect(...)`"
-            raise RuntimeError(message)
+            raise RuntimeError("not connected; use `async with garbagetruck.connect(...)`")
         return self._at(self._current)
 
     @property
@@ -321,21 +316,11 @@ class Endpoints:
         """Ask this node next, unless it failed lately. Credentials never follow such a hint to a new address."""
         if self._failed_within(address, AVOID_NS):
             return
-        for position, endpoint in enumerate(self._endpoints):
-            if endpoint.address == address:
-                self._current = position
-                return
-        if self._credentials.are_given or not 0 < len(self._endpoints) < ENDPOINTS_MAX:
-            return
-        try:
-            addresses_of(address)
-        except ValueError:
-            return
-        self._add(address)
-        self._current = len(self._endpoints) - 1
-
-    def _add(self, address: str) -> None:
-        self._endpoints.append(self.make(address))
+        may_add = not self._credentials.are_given and 0 < len(self._endpoints) < ENDPOINTS_MAX
+        if may_add and is_endpoint(address) and not self.find(address):
+            self._endpoints.append(self.make(address))
+        if found := self.find(address):
+            self._current = self._endpoints.index(found)
 
     def make(self, address: str) -> Endpoint:
         proxied = bool(os.environ.get("grpc_proxy")) and not _is_loopback(address)  # noqa: SIM112  # gRPC's name
