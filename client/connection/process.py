@@ -43,7 +43,7 @@ GREEN_THREADS = (
 
 CHECK_S = 1.0
 STUCK_S_MAX = 15.0
-"""A caller that waits checks the thread this often, and gives up when it has been stuck in a finalizer for this long."""
+"""A caller that waits checks the thread this often, and gives up when a finalizer has blocked it for this long."""
 GRPC_STOP_S_MAX = 2.0
 """How long the first fork after closing waits for gRPC's threads to end, in seconds."""
 CONNECT_S_MAX = 6.0

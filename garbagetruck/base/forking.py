@@ -2,7 +2,7 @@
 
 gRPC's fork handlers restart its threads in a child, where they crash on the parent's calls even if the child never
 uses gRPC. But other libraries rely on them, and gRPC reads the setting only once for the whole process: on its import,
-or in older versions with its first channel. So the client imports gRPC at its first use, and turns them off just before.
+or in older versions with its first channel. So the client turns them off just before it first needs gRPC.
 """
 
 import os
