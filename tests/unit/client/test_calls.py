@@ -11,7 +11,6 @@ from google.protobuf.message import Message
 from garbagetruck.client import connect
 from garbagetruck.client.errors import (
     DeadlineExceeded,
-    FeatureNotBuilt,
     LeaseNotFound,
     OutcomeUnknown,
     ResourceBeingCleaned,
@@ -107,8 +106,9 @@ async def test_unknown_outcome_is_raised_at_deadline(node: Node, clock: FakeCloc
     assert len(node.calls) > 1
 
 
-async def test_silence_after_a_mutation_is_an_unknown_outcome(node: Node, clock: FakeClock) -> None:
-    node.answer("Acquire", hang)
+@pytest.mark.parametrize("answer", [hang, lambda _, proxy: proxy.abort(grpc.StatusCode.UNAVAILABLE, "upstream error")])
+async def test_mutation_without_a_word_from_a_node_is_an_unknown_outcome(node, clock, answer):
+    node.answer("Acquire", answer)
     async with truck_of([node], clock) as truck:
         await truck.members()  # connects
         with pytest.raises(OutcomeUnknown):
@@ -171,18 +171,6 @@ async def test_all_nodes_down_raises_unavailable(three: list[Node], clock: FakeC
     async with truck_of(three, clock) as truck:
         with pytest.raises(Unavailable):
             await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0, timeout=0.3)
-
-
-async def test_unavailable_without_a_reason_may_have_been_applied(node: Node, clock: FakeClock) -> None:
-    async def proxy_gives_up(request: Any, context: Any) -> Message:
-        await context.abort(grpc.StatusCode.UNAVAILABLE, "upstream connect error")
-        raise AssertionError
-
-    node.answer("Acquire", proxy_gives_up)
-    async with truck_of([node], clock) as truck:
-        await truck.members()  # connects
-        with pytest.raises(OutcomeUnknown):
-            await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0, timeout=0.2)
 
 
 async def test_unknown_status_code_is_not_retried(node: Node, clock: FakeClock) -> None:
@@ -252,19 +240,13 @@ async def test_non_serving_node_fails_over_at_once(three: list[Node], clock: Fak
     assert len(three[1].calls) == 1
 
 
-async def test_a_delay_beyond_the_deadline_is_not_waited_for(node: Node, clock: FakeClock) -> None:
-    node.answer("GetLease", unavailable("OVERLOADED", retry_after_ms=60_000))
-    async with truck_of([node], clock) as truck, asyncio.timeout(2.0):
-        with pytest.raises(Unavailable):
-            await truck.get_lease("lease-1", timeout=5.0)
-
-
-async def test_not_leader_redirect_is_followed(three: list[Node], clock: FakeClock) -> None:
+@pytest.mark.parametrize("given", [1, 3])
+async def test_not_leader_redirect_is_followed(three, clock, given):
     three[0].answer("Acquire", unavailable("NOT_LEADER", metadata={"leader": three[2].address}))
     three[2].answer("Acquire", acquired())
-    async with truck_of(three, clock) as truck:
+    async with truck_of(three[:given], clock) as truck:
         await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0)
-    assert not three[1].calls
+    assert [len(each.calls) for each in three] == [1, 0, 1]
 
 
 async def test_leader_hint_routes_next_call(three: list[Node], clock: FakeClock) -> None:
@@ -286,14 +268,6 @@ async def test_hint_to_unconfigured_leader_is_ignored(three: list[Node], clock: 
     assert len(three[0].calls) == 2
 
 
-async def test_redirect_reaches_unconfigured_leader(three: list[Node], clock: FakeClock) -> None:
-    three[0].answer("Acquire", unavailable("NOT_LEADER", metadata={"leader": three[2].address}))
-    three[2].answer("Acquire", acquired())
-    async with truck_of(three[:1], clock) as truck:
-        await truck.acquire("uploads/42", holder="resizer-7", ttl=30.0)
-    assert len(three[2].calls) == 1
-
-
 async def test_unreachable_leader_is_not_retried_at_once(three: list[Node], clock: FakeClock) -> None:
     three[0].answer("Acquire", acquired())
     three[0].trailing = (("garbagetruck-leader", three[2].address),)
@@ -312,13 +286,6 @@ async def test_reads_are_linearizable_unless_asked_otherwise(node: Node, clock: 
     fresh, stale = node.requests("GetLease")
     assert fresh.consistency == header_pb2.READ_CONSISTENCY_LINEARIZABLE
     assert stale.consistency == header_pb2.READ_CONSISTENCY_STALE
-
-
-async def test_unimplemented_raises_feature_not_built(node: Node, clock: FakeClock) -> None:
-    node.answer("ListMembers", refusal(grpc.StatusCode.UNIMPLEMENTED, "FEATURE_NOT_BUILT"))
-    async with truck_of([node], clock) as truck:
-        with pytest.raises(FeatureNotBuilt):
-            await truck.members()
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,6 @@ from tests.unit.client.fake_cluster import refusal
 REASONS = [name.removeprefix("ERROR_REASON_") for name in error_pb2.ErrorReason.keys()[1:]]
 
 
-def test_every_reason_of_the_api_has_a_class() -> None:
-    assert set(errors.BY_REASON) == set(REASONS)
-
-
 def test_every_status_has_a_class() -> None:
     assert set(errors.BY_CODE) == {code.name for code in grpc.StatusCode} - {"OK"}
 

@@ -10,24 +10,9 @@ from tests.unit.client.fake_cluster import FakeClock, Node, truck_of
 
 async def test_answer_from_older_incarnation_is_rejected(node: Node, clock: FakeClock, monkeypatch) -> None:
     latest = LatestIncarnation()
-    incarnations = [
-        UNKNOWN_INCARNATION,
-        Incarnation("c", 2),
-        Incarnation("c", 1),
-        Incarnation("d", 1),
-        UNKNOWN_INCARNATION,
-        Incarnation("c", 3),
-        Incarnation("c", 2),
-    ]
-    assert [latest.precludes(incarnation) for incarnation in incarnations] == [
-        False,
-        False,
-        True,
-        False,
-        False,
-        False,
-        True,
-    ]
+    answers = [("", 0), ("c", 2), ("c", 1), ("d", 1), ("", 0), ("c", 3), ("c", 2)]
+    assert [each for each in answers if latest.precludes(Incarnation(*each))] == [("c", 1), ("c", 2)]
+    assert latest.number == 3
     header = header_pb2.ResponseHeader(cluster_id="c", incarnation=3)
     node.answer("GetStatus", cluster_pb2.GetStatusResponse(header=header))
     async with truck_of([node], clock) as truck:

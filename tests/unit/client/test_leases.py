@@ -158,30 +158,16 @@ async def test_refused_release_leaves_lease_unchanged(node: Node, clock: FakeClo
     assert mine.lost.is_set()
 
 
-async def test_release_holder_repeats_until_done(node: Node, clock: FakeClock) -> None:
-    node.answer(
-        "BatchRelease",
-        lease_pb2.BatchReleaseResponse(released=1_000, remaining=5),
-        lease_pb2.BatchReleaseResponse(released=5, remaining=0),
-    )
+@pytest.mark.parametrize("batches", [[(1_000, 5), (5, 0)], [(0, 101), (1, 3), (0, 3)]], ids=["all", "ended"])
+async def test_release_holder_repeats_while_that_helps(node, clock, batches):
+    """A batch first ends the leases whose session is over, and those do not count as released."""
+    answers = [lease_pb2.BatchReleaseResponse(released=released, remaining=left) for released, left in batches]
+    node.answer("BatchRelease", *answers)
     async with truck_of([node], clock) as truck:
-        assert await truck.release_holder("resizer-7") == 1_005
-    first, second = node.requests("BatchRelease")
-    assert first.holder == second.holder == "resizer-7"
-    assert first.request_id != second.request_id
-
-
-async def test_release_holder_continues_past_ended_leases(node: Node, clock: FakeClock) -> None:
-    """A batch ends those first, and gives nothing back by that."""
-    node.answer(
-        "BatchRelease",
-        lease_pb2.BatchReleaseResponse(released=0, remaining=101),
-        lease_pb2.BatchReleaseResponse(released=1, remaining=3),
-        lease_pb2.BatchReleaseResponse(released=0, remaining=3),
-    )
-    async with truck_of([node], clock) as truck:
-        assert await truck.release_holder("resizer-7") == 1
-    assert len(node.requests("BatchRelease")) == 3, "what is not to be given back is not asked for for ever"
+        assert await truck.release_holder("resizer-7") == sum(each.released for each in answers)
+    requests = node.requests("BatchRelease")
+    assert [each.holder for each in requests] == ["resizer-7"] * len(batches)
+    assert len({each.request_id for each in requests}) == len(batches)
 
 
 async def test_a_list_goes_through_all_pages(node: Node, clock: FakeClock) -> None:

@@ -7,7 +7,7 @@ from garbagetruck.client import connection
 
 def test_delays_grow_to_bound_with_jitter() -> None:
     backoff = connection.CallBackoff(random.Random(3))
-    delays = [backoff.next_delay_s(None) for _ in range(50)]
+    delays = [backoff.next_delay_s(None) for _ in range(5_000)]  # a heartbeat may be tried for days
     assert connection.RETRY_DELAY_S_MIN / 2 <= delays[0] <= connection.RETRY_DELAY_S_MIN
     assert all(delay <= connection.RETRY_DELAY_S_MAX for delay in delays)
     assert min(delays[10:]) >= connection.RETRY_DELAY_S_MAX / 2
@@ -35,11 +35,3 @@ def test_endpoints_share_timeout_within_bounds() -> None:
     assert connection.attempt_s(60.0, 60.0, 3) == connection.ATTEMPT_S_MAX
     assert connection.attempt_s(0.3, 0.3, 3) == connection.ATTEMPT_S_MIN
     assert connection.attempt_s(4.5, 0.1, 3) == 0.1
-
-
-def test_delays_stay_bounded_in_long_outage() -> None:
-    """A heartbeat is tried for as long as the TTL lasts, which may be days."""
-    backoff = connection.CallBackoff(random.Random(1))
-    delays_s = [backoff.next_delay_s(None) for _ in range(5_000)]
-    assert max(delays_s) <= connection.RETRY_DELAY_S_MAX
-    assert min(delays_s[10:]) >= connection.RETRY_DELAY_S_MAX / 2

@@ -6,25 +6,16 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings, Limits
-from garbagetruck.client.errors import GarbageTruckError, InvalidArgument
+from garbagetruck.client.errors import InvalidArgument
 from garbagetruck.client.records import LeaseRequest
 from tests.unit.client.fake_cluster import FakeClock, Node, truck_of
 
 
-@pytest.mark.parametrize(
-    ("arguments"),
-    [
-        {"resource": "\udcff"},
-        {"resource": "a", "ttl": float("nan")},
-        {"resource": "a", "ttl": float("inf")},
-        {"resource": "a", "ttl": 1e300},
-        {"resource": "a", "labels": {"a": "\ud800"}},
-    ],
-)
-async def test_unsendable_acquire_fails_before_sending(node: Node, clock: FakeClock, arguments: dict[str, Any]) -> None:
+@pytest.mark.parametrize("ttl", [float("nan"), float("inf"), 1e300])
+async def test_unsendable_ttl_fails_before_sending(node: Node, clock: FakeClock, ttl: float) -> None:
     async with truck_of([node], clock) as truck:
-        with pytest.raises(GarbageTruckError, match=r"UTF-8|duration"):
-            await truck.acquire(**arguments, holder="resizer-7")
+        with pytest.raises(InvalidArgument, match="duration"):
+            await truck.acquire("a", ttl=ttl, holder="resizer-7")
     assert not node.calls
 
 

@@ -129,26 +129,15 @@ def of_incarnation(incarnation: int, *indexes: int, next_index: int) -> event_pb
     return answer
 
 
-async def test_watch_raises_events_lost_after_restore(node: Node, clock: FakeClock) -> None:
+@pytest.mark.parametrize(("cluster_id", "told"), [("c-1", "restored as incarnation 2"), ("c-2", "another cluster")])
+async def test_watch_raises_events_lost_in_another_history(node, clock, cluster_id, told):
     """It counts on from its copy: what it calls 7 is not what came after 6, and it is silent until it has got there."""
-    node.answer(
-        "Watch",
-        streaming(of_incarnation(1, 6, next_index=7), then="fail"),
-        streaming(of_incarnation(2, next_index=7), then="wait"),
-    )
-    async with truck_of([node], clock) as truck, asyncio.timeout(10.0), aclosing(truck.watch(from_index=6)) as events:
-        assert (await anext(events)).index == 6
-        with pytest.raises(EventsLost, match="restored as incarnation 2"):
-            await anext(events)
-
-
-async def test_watch_reports_another_cluster_at_its_address(node, clock):
-    other = of_incarnation(1, next_index=7)
-    other.header.cluster_id = "c-2"
+    other = of_incarnation(2, next_index=7)
+    other.header.cluster_id = cluster_id
     node.answer("Watch", streaming(of_incarnation(1, 6, next_index=7), then="fail"), streaming(other, then="wait"))
     async with truck_of([node], clock) as truck, asyncio.timeout(10.0), aclosing(truck.watch(from_index=6)) as events:
-        await anext(events)
-        with pytest.raises(EventsLost, match="another cluster"):
+        assert (await anext(events)).index == 6
+        with pytest.raises(EventsLost, match=told):
             await anext(events)
 
 
