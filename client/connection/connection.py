@@ -456,8 +456,8 @@ class Connection:
         """Make one unary call, with retries, within `timeout_s` seconds.
 
         Raises a `Refused` as soon as a node says so; at the deadline `OutcomeUnknown` when it `mutates` and may have
-        been applied, otherwise `Unavailable`, or `DeadlineExceeded` if its node was only silent. `uncertain_ns`: when an
-        earlier call was sent that may have applied the same request. `renews`: see `attempt_s`.
+        been applied, otherwise `Unavailable`, or `DeadlineExceeded` if its node was only silent. `uncertain_ns`: when
+        an earlier call was sent that may have applied the same request. `renews`: see `attempt_s`.
         """
 
         async def send() -> Reply[ResponseT]:
@@ -484,8 +484,7 @@ class Connection:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff = CallBackoff(self.world.random)
-        last: GarbageTruckError | None = None
-        outages: dict[str, Unavailable] = {}
+        errors: dict[str, GarbageTruckError] = {}  # by address, the latest last
         failures, remaining_s = 0, timeout_s
         while remaining_s > 0:
             endpoint = self._endpoints.current
@@ -515,7 +514,10 @@ class Connection:
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
                 raise final_error(self._explained(error), unknown=unknown) from failure
-            last, failures = _telling(error, endpoint.address, outages), failures + 1
+            # A node that restarts may be back too late to answer. Then its outage is the cause.
+            earlier, is_silent = errors.pop(endpoint.address, None), isinstance(error, DeadlineExceeded)
+            errors[endpoint.address] = earlier if isinstance(earlier, Unavailable) and is_silent else error
+            failures += 1
             delay_s = self._move_on(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
                 break
@@ -524,7 +526,7 @@ class Connection:
         late = await attempts.rest(deadline - loop.time())
         if late is not None and not self.incarnation.precludes(incarnation_of_answer(late[0])):
             return _reply(*late, attempts)
-        last = last or DeadlineExceeded(f"no answer within {timeout_s:g} s")
+        last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
     def _may_leave(self, endpoint: Endpoint) -> bool:
@@ -729,15 +731,6 @@ def _errors_without_channels() -> Iterator[None]:
             clear_frames(cause.__traceback__)
             cause = cause.__cause__
         raise
-
-
-def _telling(error: GarbageTruckError, address: str, outages: dict[str, Unavailable]) -> GarbageTruckError:
-    """A node that was away, as in a restart, may be back too late to answer. Then its outage is the cause."""
-    if isinstance(error, DeadlineExceeded):
-        return outages.get(address, error)
-    if isinstance(error, Unavailable):
-        outages[address] = error
-    return error
 
 
 def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> Reply[ResponseT]:

@@ -4,7 +4,7 @@
 - Only a function that has run to its end can report a deletion.
 - Whatever a function returns or raises becomes an answer that the API accepts.
 
-This module sends nothing: the package's own module has the protocol.
+This module sends nothing: `protocol` does.
 """
 
 import asyncio

@@ -13,7 +13,7 @@ import struct
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from garbagetruck.base.forking import ForkStep, at_fork
@@ -52,7 +52,7 @@ class _IdFile:
     """A descriptor, which is closed with the last block that uses it."""
 
     def __init__(self, name: str) -> None:
-        at_fork(ForkStep.LOCKS, before=_FILES.clear, in_parent=_FILES.clear, in_child=_FILES.clear)
+        _watch_forks()
         self.descriptor, self.pid = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.getpid()
         os.set_inheritable(self.descriptor, True)
         mark = os.lseek(self.descriptor, 1 + int.from_bytes(os.urandom(3)), os.SEEK_SET)
@@ -69,6 +69,11 @@ def _close(descriptor: int, mark: int) -> None:
 _FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
 """The latest of each root, unless a fork has followed."""
 _OPEN: weakref.WeakSet[_IdFile] = weakref.WeakSet()
+
+
+@cache
+def _watch_forks() -> None:
+    at_fork(ForkStep.LOCKS, before=_FILES.clear, in_parent=_FILES.clear, in_child=_FILES.clear)
 
 
 class Lock:

@@ -171,14 +171,14 @@ def test_field_error_names_its_flag(field: str, begin: str) -> None:
 def test_error_without_field_has_no_flag_prefix() -> None:
     violation = errors.FieldViolation("", "the request is none")
     error = errors.InvalidArgument("the request is none", violations=(violation,))
-    assert described(error) == "Error: the request is none"
+    assert described(error) == "Error: the request is none [INVALID_ARGUMENT]"
 
 
 def test_every_wrong_field_is_reported() -> None:
     violations = (errors.FieldViolation("ttl_ms", "is 0"), errors.FieldViolation("holder", "is empty"))
     assert described(errors.InvalidArgument("two", violations=violations)).splitlines() == [
         "Error: --ttl: is 0s",
-        "Error: --holder: is empty",
+        "Error: --holder: is empty [INVALID_ARGUMENT]",
     ]
 
 
