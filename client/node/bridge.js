@@ -3,7 +3,7 @@
 
 const path = require("node:path");
 const { MessageChannel, Worker: NodeThread, receiveMessageOnPort } = require("node:worker_threads");
-const { GarbageTruckError, unknown } = require("./error");
+const { GarbageTruckError } = require("./error");
 const { emitWarning } = require("./text");
 
 const EXIT_MS_MAX = 1000; // for closing sessions without leases, which would expire anyway
@@ -136,7 +136,7 @@ class Thread {
   async stop(why) {
     this.stopped ||= why;
     if (toCloseAtExit.delete(this) && !toCloseAtExit.size) process.off("exit", closeAtExit);
-    for (const { reject } of this.#pending.values()) reject(unknown(why));
+    for (const { reject } of this.#pending.values()) reject(new GarbageTruckError("outcome-unknown", why));
     this.#pending.clear();
     for (const state of this.states.values()) state.lose(why);
     await this.#thread.terminate();

@@ -15,7 +15,7 @@ const grpc = require("@grpc/grpc-js");
 const { api, decode, encode, methodOf } = require("./api");
 const { Credentials } = require("./credentials");
 const { now } = require("./deadline");
-const { GarbageTruckError, isDenied, unknown } = require("./error");
+const { GarbageTruckError, isDenied } = require("./error");
 const { Members } = require("./members");
 
 const ATTEMPT_MS_MIN = 200;
@@ -54,7 +54,7 @@ const KINDS = {
 };
 
 const noMember = ({ address }) => new GarbageTruckError("unavailable", `${address} no longer answers for this cluster`);
-const unknownAfter = (error) => unknown(`it may have been applied: ${error.message}`);
+const unknownAfter = (error) => new GarbageTruckError("outcome-unknown", `it may have been applied: ${error.message}`);
 const same = (each) => each;
 const pathOf = (method) => `/garbagetruck.v1.${method.parent.name}/${method.name}`;
 
@@ -66,7 +66,7 @@ function errorOf({ code, message, details = [] }) {
   };
   const info = detail("google.rpc.ErrorInfo");
   const delay = detail("google.rpc.RetryInfo")?.retryDelay;
-  const { reason, metadata } = info?.domain === "garbagetruck" ? info : {};
+  const { reason = "", metadata } = info?.domain === "garbagetruck" ? info : {};
   // grpc-js reports most reset streams and some broken connections as INTERNAL.
   const isBroken = !reason && (code === grpc.status.INTERNAL || OTHER_RESETS.test(message));
   const kind = isBroken ? "unavailable" : (KINDS[grpc.status[code]] ?? "refused");

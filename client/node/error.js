@@ -3,10 +3,12 @@
 
 const { escaped } = require("./text");
 
+const REASONS = { "outcome-unknown": "OUTCOME_UNKNOWN" }; // the other kinds stand for many
+
 class GarbageTruckError extends Error {
   name = "GarbageTruckError";
 
-  constructor(kind, message, { reason = "", metadata = {}, retryAfterMs } = {}) {
+  constructor(kind, message, { reason = REASONS[kind] ?? "", metadata = {}, retryAfterMs } = {}) {
     super(escaped(message));
     Object.assign(this, { kind, reason, metadata, retryAfterMs });
   }
@@ -24,11 +26,6 @@ class EventsLost extends GarbageTruckError {
 /** Build the error for an argument that cannot be sent. */
 function invalid(field, problem) {
   return new GarbageTruckError("refused", `${field}: ${problem}`, { reason: "INVALID_ARGUMENT" });
-}
-
-/** Build the error for a call that may have been applied. */
-function unknown(message) {
-  return new GarbageTruckError("outcome-unknown", message, { reason: "OUTCOME_UNKNOWN" });
 }
 
 /** Returns a function that gives an error the stack of the present call of `called`, in place of this client's. */
@@ -72,5 +69,5 @@ function sessionIsOver() {
 
 module.exports = {
   EventsLost, GarbageTruckError, callSite, invalid, isDenied, isGone, isLasting, isOver, isTooOld, mayHaveApplied,
-  sessionIsOver, unknown,
+  sessionIsOver,
 };

@@ -8,7 +8,7 @@ const { hostId } = require("./host");
 const { ACQUIRE, RELEASE, RENEW, Lease } = require("./leases");
 const { acquireRequest, asyncDispose, idOf, openSession, release, renew } = require("./leases");
 const { Leasing } = require("./leasing");
-const { Watch, get, list } = require("./reads");
+const { Watch, get, listCalls } = require("./reads");
 const { VARIABLES, settingsOf } = require("./settings");
 const { temporaryCalls } = require("./temporary");
 const { Worker } = require("./worker");
@@ -29,7 +29,7 @@ class Truck {
   constructor(thread) {
     const leasing = new Leasing(thread);
     this.#thread = thread;
-    Object.assign(this, temporaryCalls((work) => work(leasing)));
+    Object.assign(this, temporaryCalls((work) => work(leasing)), listCalls(thread));
   }
 
   async session(options) {
@@ -63,34 +63,6 @@ class Truck {
   async explain(resource, options) {
     const { header, ...story } = await get(this.#thread, "ResourceService.Explain", "resource", resource, options);
     return { ...story, clockMs: header.clockMs };
-  }
-
-  listLeases(options) {
-    return list(this.#thread, "leases", options);
-  }
-
-  listResources(options) {
-    return list(this.#thread, "resources", options);
-  }
-
-  listCleanups(options) {
-    return list(this.#thread, "cleanups", options);
-  }
-
-  listSessions(options) {
-    return list(this.#thread, "sessions", options);
-  }
-
-  listHolders(options) {
-    return list(this.#thread, "holders", options);
-  }
-
-  listEvents(options) {
-    return list(this.#thread, "events", options);
-  }
-
-  listNamespaces(options) {
-    return list(this.#thread, "namespaces", options);
   }
 
   watch(options) {

@@ -14,15 +14,15 @@ const CLEANUPS = {
   ...{ allNamespaces: FLAG, states: WORDS, outcomes: WORDS, handler: TEXT, resource: TEXT, namePrefix: TEXT },
   ...{ target: TEXT, errorContains: TEXT, orphanedForMs: DURATION, sinceWallMs: DURATION, untilWallMs: DURATION },
 };
-/** By the response's field that holds the items: the method, and its filters. */
+/** By the call's name: the method, the response's field that holds the items, and the filters. */
 const LISTS = {
-  leases: ["LeaseService.ListLeases", { resource: TEXT, holder: TEXT, sessionId: TEXT, labels: TEXTS }],
-  resources: ["ResourceService.ListResources", { states: WORDS, namePrefix: TEXT, labels: TEXTS }],
-  cleanups: ["CleanupService.ListCleanups", CLEANUPS],
-  sessions: ["SessionService.ListSessions", { holder: TEXT }],
-  holders: ["LeaseService.ListHolders", { holder: TEXT }],
-  events: ["EventService.ListEvents", { ...EVENTS, actor: TEXT }],
-  namespaces: ["NamespaceService.List", {}],
+  listLeases: ["LeaseService.ListLeases", "leases", { resource: TEXT, holder: TEXT, sessionId: TEXT, labels: TEXTS }],
+  listResources: ["ResourceService.ListResources", "resources", { states: WORDS, namePrefix: TEXT, labels: TEXTS }],
+  listCleanups: ["CleanupService.ListCleanups", "cleanups", CLEANUPS],
+  listSessions: ["SessionService.ListSessions", "sessions", { holder: TEXT }],
+  listHolders: ["LeaseService.ListHolders", "holders", { holder: TEXT }],
+  listEvents: ["EventService.ListEvents", "events", { ...EVENTS, actor: TEXT }],
+  listNamespaces: ["NamespaceService.List", "namespaces", {}],
 };
 
 const scoped = (filter) => (filter.allNamespaces ? { ...filter, namespace: "" } : filter);
@@ -38,14 +38,19 @@ function get(thread, method, field, name, options) {
 }
 
 /** A page is fetched when the one before it is used up. It may be empty without being the last. */
-async function* list(thread, items, options) {
-  const [method, filters] = LISTS[items];
+async function* list(thread, [method, items, filters], options) {
   const request = { ...checkOptions(options, { ...filters, ...READ, pageSize: COUNT }) };
   do {
     const page = await send(thread, method, request);
     yield* page[items];
     request.pageToken = page.nextPageToken;
   } while (request.pageToken);
+}
+
+/** A truck's `listLeases` and its siblings. */
+function listCalls(thread) {
+  const calls = Object.entries(LISTS).map(([name, row]) => [name, (options) => list(thread, row, options)]);
+  return Object.fromEntries(calls);
 }
 
 /** It begins at once, unlike a generator, and keeps the process alive only while the program waits for it. */
@@ -112,4 +117,4 @@ class Watch {
   }
 }
 
-module.exports = { Watch, get, list };
+module.exports = { Watch, get, listCalls };
