@@ -347,7 +347,9 @@ class SyncTruck(SyncWrapper[Truck]):
         self, leases: One | SyncMany, *, ttl: Duration = 0.0, timeout: float | None = None
     ) -> float | list[float | GarbageTruckError]:
         """As `Truck.renew`."""
-        return self.portal.run(self.wrapped.renew(_as_given(leases), ttl=ttl, timeout=timeout))
+        if isinstance(leases, One):
+            return self.portal.run(self.wrapped.renew(leases, ttl=ttl, timeout=timeout))
+        return self.portal.run(self.wrapped.renew(tuple(leases), ttl=ttl, timeout=timeout))
 
     @overload
     def release(
@@ -379,16 +381,10 @@ class SyncTruck(SyncWrapper[Truck]):
         timeout: float | None = None,
     ) -> list[GarbageTruckError | None] | None:
         """As `Truck.release`."""
+        ones = leases if isinstance(leases, One) else tuple(leases)
         return self.portal.run(
-            self.wrapped.release(
-                _as_given(leases), keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout
-            )
+            self.wrapped.release(ones, keep_resource=keep_resource, on_behalf=on_behalf, reason=reason, timeout=timeout)
         )
-
-
-def _as_given(leases: One | SyncMany) -> One | tuple[One, ...]:
-    """A list is copied on the caller's thread, because the call reads it on another."""
-    return leases if isinstance(leases, One) else tuple(leases)
 
 
 def connect_sync(

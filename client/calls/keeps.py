@@ -22,9 +22,8 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import CleanupArgument
-from garbagetruck.client.records.translate import cleanups_of, write_cleanup
+from garbagetruck.client.records.translate import cleanup_message, cleanups_of
 from garbagetruck.v1.access_pb2 import WhoAmIRequest
-from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec
 from garbagetruck.v1.lease_pb2 import GetLeaseRequest
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse, Place
 
@@ -195,10 +194,6 @@ class Keeps:
         return Caller(self._caller.connection, namespace, self._caller.timeout_s)
 
     async def _send(self, namespace: str, name: str, kept: Kept) -> Reply[KeepResponse]:
-        cleanups: list[CleanupSpec] = []
-        for each in cleanups_of(kept.cleanup):
-            cleanups.append(CleanupSpec())
-            write_cleanup(each, cleanups[-1])
         return await self._caller_in(namespace).mutate(
             lambda stubs: stubs.temporary.Keep,
             None,
@@ -207,7 +202,7 @@ class Keeps:
             earlier_token=kept.token,
             earlier_lease_id=kept.lease_id,
             resource=name if len(name.encode()) <= RESOURCE_BYTES_MAX else "",
-            cleanups=cleanups,
+            cleanups=[cleanup_message(each) for each in cleanups_of(kept.cleanup)],
             ticket=kept.ticket,
             place=kept.place,
         )

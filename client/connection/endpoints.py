@@ -269,9 +269,7 @@ class Endpoints:
 
     def seek_leader(self, address: str) -> None:
         """Ask the leader next. If its `address` is no endpoint, as with TLS ports, try each until its id answers."""
-        found = [each for each in self._endpoints if each.address == address] or list(
-            filter(self.leads, self._endpoints)
-        )
+        found = [named] if (named := self.find(address)) else list(filter(self.leads, self._endpoints))
         if not found and self._leader_id:
             found = [each for each in self._endpoints if each.address not in self._node_ids]
         has_left_given = self._endpoints[self._current].address in self.learned

@@ -4,9 +4,12 @@ No input makes these functions raise: unreadable details are ignored.
 """
 
 import re
+from contextlib import suppress
+from itertools import product
 
 from google.protobuf.message import DecodeError
-from google.rpc import code_pb2, error_details_pb2, status_pb2
+from google.rpc import code_pb2, status_pb2
+from google.rpc.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo
 
 from garbagetruck.base.forking import grpc
 from garbagetruck.base.units import NS_PER_S
@@ -70,23 +73,25 @@ def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
     # gRPC types the trailing metadata of a failed call loosely; a call that failed locally has none.
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
-            try:
+            with suppress(DecodeError):
                 status = status_pb2.Status.FromString(value)
-            except DecodeError:
-                break
     return error_of_status(status)
 
 
 def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
     """The exception for a status, as a call or one item of a batch has it."""
-    info, retry, bad_request = _details(status)
+    info, retry, bad_request = ErrorInfo(), RetryInfo(), BadRequest()
+    for detail, message in product(status.details, (info, retry, bad_request)):
+        with suppress(DecodeError):
+            detail.Unpack(message)  # only if it has that type
     reason = info.reason if info.domain == DOMAIN else ""
     code_name = _CODE_NAMES.get(status.code, "UNKNOWN")
     kind = errors.BY_REASON.get(reason) or errors.BY_CODE.get(code_name, errors.OutcomeUnknown)
+    delay = retry.retry_delay
     error = kind(
         status.message or code_name,
         metadata=dict(info.metadata),
-        retry_after_s=None if retry is None else retry.retry_delay.seconds + retry.retry_delay.nanos / NS_PER_S,
+        retry_after_s=delay.seconds + delay.nanos / NS_PER_S if retry.HasField("retry_delay") else None,
         violations=tuple(
             errors.FieldViolation(violation.field, violation.description) for violation in bad_request.field_violations
         ),
@@ -111,20 +116,3 @@ def never_sent(error: "grpc.aio.AioRpcError") -> bool:
     if error.debug_error_string() == NEVER_CONNECTED:  # see `not_sent`
         return True
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(NEVER_CONNECTED)
-
-
-def _details(
-    status: status_pb2.Status,
-) -> tuple[error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo | None, error_details_pb2.BadRequest]:
-    info = error_details_pb2.ErrorInfo()
-    retry = error_details_pb2.RetryInfo()
-    has_retry = False
-    bad_request = error_details_pb2.BadRequest()
-    for detail in status.details:
-        try:
-            detail.Unpack(info)
-            detail.Unpack(bad_request)
-            has_retry = detail.Unpack(retry) or has_retry
-        except DecodeError:
-            continue
-    return info, retry if has_retry else None, bad_request

@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 from garbagetruck.client.connection.caller import hiding
+from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import Duration
 from garbagetruck.client.records.translate import milliseconds
@@ -38,8 +39,6 @@ _Call = tuple[Callable[[], object], asyncio.Future[Any]]
 TEXT_CHARACTERS_MAX = 512
 """Of an identity, and of a reason. A longer reason is cut."""
 BYTES_MAX = 2**53 - 1
-CLOCK_CHECK_S_MAX = 1.0
-"""The loop's timers do not count suspend, so a task's clock is read this often."""
 
 logger = logger_of("tasks")
 
