@@ -1,9 +1,9 @@
 """The client's exceptions, and the tables that map the API's reasons and gRPC's statuses to them.
 
 - `Refused` changed nothing and will be refused again.
-- `Unavailable` changed nothing and may succeed later. A slow read (`DeadlineExceeded`) is one of these.
+- `Unavailable` changed nothing and may succeed later.
 - `OutcomeUnknown` may or may not have been applied.
-- The rest are a loss (`LeaseLost`, `SessionLost`) and a bug (`ServerFault`).
+- The rest are a slow read (`DeadlineExceeded`), a loss (`LeaseLost`, `SessionLost`) and a bug (`ServerFault`).
 
 Every reason of the API has a class here, which mostly has its name. An unknown reason from a newer server falls back to
 the class of its gRPC status, never to a milder one. This module does not import gRPC.
@@ -66,7 +66,7 @@ class OutcomeUnknown(GarbageTruckError):
     """Sent, but not answered before the deadline: it may or may not have been applied."""
 
 
-class DeadlineExceeded(Unavailable, TimeoutError):
+class DeadlineExceeded(GarbageTruckError, TimeoutError):
     """A read was not answered before the deadline, and its node showed no other trouble."""
 
 

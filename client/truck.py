@@ -26,7 +26,7 @@ from garbagetruck.client.connection import (
 from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, hiding, seconds
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import addresses_of
-from garbagetruck.client.errors import EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
+from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
 from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
@@ -296,7 +296,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             except Unauthenticated:
                 if not was_accepted:  # otherwise its token was rotated, and the next stream has the new one
                     raise
-            except (Unavailable, OutcomeUnknown) as error:
+            except (Unavailable, OutcomeUnknown, DeadlineExceeded) as error:
                 failing_since = loop.time() if failing_since is None else failing_since
                 delay_s = backoff.next_delay_s(error.retry_after_s)
                 if loop.time() + delay_s - failing_since >= patience:

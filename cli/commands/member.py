@@ -13,7 +13,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised, completed
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_list, print_one
-from garbagetruck.client import Member, MemberRole, Truck, Unavailable, connect
+from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
 app = typer.Typer(name="member", help="List, add and remove the cluster's members.", no_args_is_help=True)
 
@@ -136,7 +136,7 @@ async def _wait(invocation: Invocation, truck: Truck, member_id: str, timeout_ms
             while True:
                 try:
                     members, status = await truck.members(), await truck.status()
-                except Unavailable as error:
+                except (Unavailable, DeadlineExceeded) as error:
                     delay = str(error)  # the leader may be changing; the next one continues
                     reached = False
                 else:

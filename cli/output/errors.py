@@ -106,7 +106,7 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
     end = (f"; {remedy}" if remedy else "") + (f" [{error.reason}]" if error.reason else "")
     problems = [describe_field(each, error.metadata) for each in error.violations] or [error.message]
     problems = [with_commands(wording.reword_refusal(error.reason, each), error, invocation) for each in problems]
-    if type(error) is errors.Unavailable and not error.reason:
+    if isinstance(error, errors.Unavailable) and not error.reason:
         where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
         hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
         return [f"Error: no node answered at {invocation.endpoints}: {error.message}", *hint]

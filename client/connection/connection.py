@@ -742,7 +742,7 @@ def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> R
 
 def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     """Choose the call's error. `last` ended the last attempt; `unknown`: some attempt may have been applied."""
-    decided = not isinstance(last, Unavailable | OutcomeUnknown | RequestTooOld)
+    decided = not isinstance(last, Unavailable | DeadlineExceeded | OutcomeUnknown | RequestTooOld)
     if not unknown or (decided and last.reason not in BEFORE_THE_LOG) or isinstance(last, OutcomeUnknown):
         return last
     message = f"it may have been applied: no answer before the deadline, and then: {last.message}"

@@ -18,6 +18,7 @@ from garbagetruck.client.connection.caller import Caller, on_client_thread
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
+    DeadlineExceeded,
     GarbageTruckError,
     OutcomeUnknown,
     SessionEnded,
@@ -32,7 +33,7 @@ from garbagetruck.client.session.state import Phase, SessionState
 from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 from garbagetruck.v1.temporary_pb2 import Place
 
-NO_ANSWER = (Unavailable, OutcomeUnknown)
+NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
 
 logger = logger_of("holdings")

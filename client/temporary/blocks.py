@@ -222,7 +222,7 @@ class Temporary(ShortTracebacks, ABC):
         await self._run(self._keep(timeout))
         place = self._entered_place()
         if self._block is None and places.is_missing(place):  # nothing protected it until now
-            raise Gone(f"{self} was removed before it was kept", reason="GONE")
+            raise Gone(f"{self} was removed before it was kept")
         with suppress(OSError, RuntimeError):  # it is kept, so no failure of this look counts
             may_have_links = not places.is_in_bucket(place) and (self.path.is_dir() or self.path.is_symlink())
             if may_have_links and (problem := await self._link_problem(timeout, stays=True)):
@@ -700,7 +700,7 @@ class Existing(Temporary):
             if problem := places.sight_problem(found.place, asked):
                 raise invalid("ticket" if self._ticket else "path", problem)
             if (self._ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
-                raise Gone(f"{location} {'was removed' if self._ticket else NOT_THERE}", reason="GONE")
+                raise Gone(f"{location} {'was removed' if self._ticket else NOT_THERE}")
             if not (found.resource or found.is_kept) and (
                 problem := places.cluster_problem(found.place, found.header.cluster_id)
             ):

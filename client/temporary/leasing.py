@@ -17,6 +17,7 @@ from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import (
+    DeadlineExceeded,
     FeatureNotBuilt,
     FeatureNotEnabled,
     GarbageTruckError,
@@ -121,8 +122,10 @@ class Leasing:
             except Refused as error:
                 self._answered_s = loop.time()
                 if isinstance(error, FeatureNotBuilt):
-                    raise FeatureNotBuilt(TOO_OLD, reason=error.reason) from None
+                    raise FeatureNotBuilt(TOO_OLD) from None
                 raise
+            except DeadlineExceeded as error:  # a program that begins a block has asked for no read
+                raise error if timeout is not None else Unavailable(error.message) from None
             self._answered_s = loop.time()
         return answer.message
 
@@ -189,7 +192,7 @@ class Leasing:
         except Gone as error:  # a program takes that for the answer to its ticket
             raise LeaseLost(f"the lease on {lease.resource!r} is lost: {error.message}") from None
         if found.header.feature_level < KEEP_LEVEL:
-            raise FeatureNotEnabled(KEEP_TOO_OLD, reason="FEATURE_NOT_ENABLED")
+            raise FeatureNotEnabled(KEEP_TOO_OLD)
         return found.is_alone
 
     async def keep(
@@ -199,8 +202,8 @@ class Leasing:
         request = KeepRequest(place=None if ticket else place, ticket=ticket, is_destination=is_destination)
         try:
             answer = await self._patiently(partial(self._send_keep, request, timeout), timeout)
-        except FeatureNotBuilt as error:
-            raise FeatureNotBuilt(KEEP_TOO_OLD, reason=error.reason) from None
+        except FeatureNotBuilt:
+            raise FeatureNotBuilt(KEEP_TOO_OLD) from None
         if answer.token:
             key = (self.caller.namespace, places.location_of(answer.place))
             self._leases.keeps.note(key, Kept(request.holder, answer.token, ticket=ticket, place=place))

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -121,8 +122,10 @@ async def test_silence_after_a_read_is_an_exceeded_deadline(node: Node, clock: F
         await truck.members()  # connects
         with pytest.raises(DeadlineExceeded) as caught:
             await truck.get_lease("lease-1", timeout=0.2)
-    assert isinstance(caught.value, TimeoutError)
-    assert isinstance(caught.value, Unavailable)  # as a block that begins with a read promises
+        assert isinstance(caught.value, TimeoutError)
+        truck.leasing.caller.connection.call = Mock(side_effect=caught.value)
+        with pytest.raises(Unavailable):  # a program that begins a block has asked for no read
+            await truck.temp_file().__aenter__()
 
 
 @pytest.mark.parametrize(
