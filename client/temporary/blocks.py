@@ -493,7 +493,7 @@ class Temporary(ShortTracebacks, ABC):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            if isinstance(error, Exception | None):
+            if self._calls and isinstance(error, Exception | None):
                 await self._calls.wait_for("hand_over")  # its ticket has to exist before the lease ends
         finally:
             await self._exit(error)
@@ -516,8 +516,9 @@ class Temporary(ShortTracebacks, ABC):
 
     def _unlock(self, error: BaseException | None) -> None:
         """Call it before the release, so that the cleanup does not meet the lock."""
-        for lock in (each.lock for each in self._held if each.lock):
-            lock.release(is_exit=isinstance(error, SystemExit))
+        for each in self._held:
+            if each.lock:
+                each.lock.release(is_exit=isinstance(error, SystemExit))
 
     def _lies_in_open_block(self, location: str) -> bool:
         """Whether another block of this client relies on a lease of this thing, or of a folder above it."""
@@ -550,40 +551,40 @@ class Temporary(ShortTracebacks, ABC):
         if may_look and thing.block and places.is_name_gone(thing.place):
             thing.block.note_moved_away()
         # The calls are judged now, because one in another task goes on while the block is left.
-        leave = partial(
-            self._leave,
-            keeps=bool(self._calls.find(Stage.CALLED | Stage.RUNNING, "keep")),
-            problem=self._not_awaited() or self._not_finished(),
-            ends_ticket=error is None and self._ends_ticket(),
-        )
+        leave = partial(self._leave, self._ending(error) if self._calls or self._takes_over else None)
         if not self._is_async:
             connection.leave_blocking(leave, error)
         elif not await connection.sends_exit(leave, error):
             await connection.run(leave(error))
 
-    def _not_finished(self) -> str:
-        method = self._calls.find(Stage.RUNNING, "keep_as")
-        return method and f"keep_as() has not finished, so nothing protects {self}; await it in the block"
-
-    def _ends_ticket(self) -> bool:
-        is_due = self._takes_over and not self._calls.find(Stage.DONE, "end_ticket")
-        if is_due and self._calls.find(Stage.FAILED):
+    def _ending(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
+        """What the calls leave to do before the leases end."""
+        find, problem = self._calls.find, self._not_awaited()
+        if not problem and find(Stage.RUNNING, "keep_as"):
+            problem = f"keep_as() has not finished, so nothing protects {self}; await it in the block"
+        is_due = error is None and self._takes_over and not find(Stage.DONE, "end_ticket")
+        if is_due and find(Stage.FAILED):
             logger.warning("the ticket of %s %s", self, STAYS_OPEN)
-            is_due = False
-        is_asked = self._calls.find(Stage.CALLED | Stage.RUNNING, "end_ticket")
-        return bool(is_due or is_asked) and not self._calls.unsettled()
+        is_due = (is_due and not find(Stage.FAILED)) or bool(error is None and find(Stage.OPEN, "end_ticket"))
+        keeps, ends_ticket = find(Stage.OPEN, "keep"), is_due and not self._calls.unsettled()
 
-    async def _leave(self, error: BaseException | None, *, keeps: bool, problem: str, ends_ticket: bool) -> None:
-        try:
+        async def end() -> None:
             if keeps:
                 await self._keep(None)
             if problem and error is None:
                 raise RuntimeError(problem)
             if ends_ticket and not (self.lease and self.lease.lost.is_set()):
                 await self._end_ticket()
-            if self._block and self._calls.find(Stage.FAILED | Stage.REPEATED, "hand_over"):
+            if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
                 with suppress(GarbageTruckError):  # the program may end before a heartbeat takes that ticket back
                     await self._session.beat_now(TAKE_BACK_S)
+
+        return end
+
+    async def _leave(self, ending: Callable[[], Awaitable[None]] | None, error: BaseException | None) -> None:
+        try:
+            if ending:
+                await ending()
         finally:
             try:
                 await _leave_all(self._blocks(), error)

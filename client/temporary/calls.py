@@ -18,6 +18,7 @@ class Stage(Flag):
     FAILED = auto()
     REPEATED = auto()
     """It has failed, and the program has made the same call again."""
+    OPEN = CALLED | RUNNING
 
 
 @dataclass(slots=True)
@@ -51,8 +52,10 @@ class Calls(list[Call]):
 
     def find(self, stages: Stage, *methods: str) -> str:
         """The method of a call in one of these stages; empty if there is none. Without `methods`, any counts."""
-        found = (each.method for each in self if each.stage in stages)
-        return next((each for each in found if each in methods or not methods), "")
+        for each in self:
+            if each.stage in stages and (each.method in methods or not methods):
+                return each.method
+        return ""
 
     async def wait_for(self, method: str) -> None:
         """Let the calls of other tasks and threads end. One that does not begin now lacks its `await`."""
