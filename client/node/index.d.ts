@@ -243,7 +243,7 @@ export interface Temporary {
   handOver(ttl: number | string, options?: CallOptions): Promise<string>;
   /**
    * End the ticket by which the block was entered, once the work is recorded. The block protects the thing until it
-   * ends. It waits for the block's earlier calls, and rejects if one of them fails that was not awaited before it. If
+   * ends. It waits for the block's other calls, and rejects if one of them fails that was not awaited before it. If
    * the cluster does not answer, the ticket is ended later, or expires.
    */
   endTicket(): Promise<void>;
