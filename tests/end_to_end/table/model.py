@@ -3,7 +3,7 @@
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
-from itertools import permutations
+from itertools import permutations, product
 from typing import NamedTuple
 
 
@@ -38,6 +38,7 @@ class Block:
     """Those that last at the moment."""
     failed: set[str] = field(default_factory=set)
     """The calls that have failed, and were not repeated."""
+    done: set[str] = field(default_factory=set)
     tickets_made: int = 0
     is_there: bool = True
     is_lost = is_renamed = has_result = is_promised = has_reader = False
@@ -74,9 +75,9 @@ class Block:
         """I15: a keep through the block's lease goes on when its caller has stopped waiting."""
         refuse("invalid", self.is_renamed or self.entry == "use_part")
         refuse("lost", self.is_lost)
-        is_repeated, self.is_promised = self.is_promised and "keep" not in self.failed, True
         self.is_kept |= self.has_lease or "no_request" not in self.faults
-        if not is_repeated:
+        self.is_promised = True
+        if "keep" not in self.done:
             self.write()
         refuse("gone", not (self.has_lease or self.is_there))
 
@@ -99,7 +100,7 @@ class Block:
     def hand_over(self):
         """I15: a ticket that the program never got does not stay."""
         refuse("invalid", self.is_renamed)
-        self.is_promised |= self.is_own
+        self.is_promised = True
         refuse("lost", self.is_lost)
         refuse("alarm", "alarm" in self.faults)
         self.write()
@@ -142,6 +143,7 @@ class Block:
             self.failed.add(name)
             return str(error)
         self.failed.discard(name)
+        self.done.add(name)
         return "ok"
 
     def outcome(self, said, end):
@@ -216,8 +218,13 @@ def _not_awaited(row, thrown):
     untouched, said = deepcopy(block), block.call(last)
     failure = "" if is_looked_at or said == "ok" else said
     yield _ended(block, [*before, said if is_looked_at else "unseen"], thrown or failure)
-    if row.client != "node" and (said != "ok" or last == "keep_as" or (last == "hand_over" and not is_looked_at)):
-        for end in (thrown or "invalid", "invalid"):
-            yield _ended(deepcopy(untouched), [*before, "invalid" if is_looked_at else "unseen"], end)
-    if row.client != "node" and last == "end_ticket" and thrown:
+    if row.client == "node":
+        return
+    if said != "ok" or last == "keep_as" or (last == "hand_over" and not is_looked_at):
+        told = ("unseen",) if not is_looked_at else ("invalid", said) if untouched.is_renamed else ("invalid",)
+        for each, end in product(told, (thrown or "invalid", "invalid")):
+            yield _ended(deepcopy(untouched), [*before, each], end)
+    if last == "end_ticket" and thrown:
         yield _ended(untouched, [*before, said if is_looked_at else "unseen"], thrown)
+    if last == "keep" and said == "gone" and not is_looked_at:  # the end of a block does not look at the disk
+        yield _ended(block, [*before, "unseen"], thrown)
