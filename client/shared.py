@@ -120,7 +120,8 @@ class SharedClient(TemporaryCalls):
             self._reopening.daemon = True
             with suppress(RuntimeError):  # the program is ending
                 self._reopening.start()
-        self._lock.release()
+        with suppress(RuntimeError):  # another thread has added the hooks during this fork
+            self._lock.release()
 
     def _forget(self) -> None:
         self._lock, self._keeps = threading.RLock(), None

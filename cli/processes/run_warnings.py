@@ -34,8 +34,8 @@ class Warnings:
 
     def before_start(self, argv: Sequence[str]) -> None:
         line = " ".join(argv)
-        words = [each.rpartition("/")[2] for each in re.split(r"[\s=:;]+", line)]
-        if "pytest" in words and "--basetemp" not in words:
+        words = re.split(r"[\s=:;]+", line)
+        if any(Path(each).name == "pytest" for each in words) and "--basetemp" not in words:
             self._check_room(PYTEST_BYTES + len(_name_of(os.geteuid())) + NAME_BYTES, "pytest's tmp_path")
         if re.search(r"TMPDIR\S*%C", line):
             self._check_room(SSH_BYTES, "ssh's ControlPath")
@@ -72,7 +72,7 @@ class Warnings:
             return
         name, remedies = _name_of(uid), []
         with suppress(OSError):  # the command may have removed the folder
-            if (found := self.folder.stat()).st_uid != uid and not found.st_mode & 0o011:
+            if (found := self.folder.stat()).st_uid != uid and not found.st_mode & 0o022:
                 remedies.append(f"""run `sh -c 'chown {name} "$TMPDIR" && exec "$@"' - COMMAND`""")
             if closed := next((each for each in reversed(self.folder.parents) if not _may_enter(uid, each)), None):
                 remedies.append(f"use another --dir, because that user cannot enter {closed}")
@@ -92,7 +92,7 @@ def _users_named(words: Sequence[str]) -> Iterator[int]:
     """The users that a known program in the command line is told to become."""
     seen: set[str] = set()
     for before, word in pairwise(words):
-        seen.add(before)
+        seen.add(before.rpartition("/")[2])
         if seen & NEED_NO_WARNING:
             return
         if seen & TAKE_A_USER or (seen & TAKE_A_USER_FLAG and before in USER_FLAGS):

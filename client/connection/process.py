@@ -117,12 +117,11 @@ class ClientThread(threading.Thread):
             self._stuck_s += min(now_s - self._checked_s, CHECK_S)
             self._checked_s = now_s
             self.loop.call_soon_threadsafe(self._note_progress)
+        if self._stuck_s > STUCK_S_MAX and _program_on(self) is None:
+            self._stuck_s = 0.0  # an import is only slow, as in a throttled container
         if self._stuck_s <= STUCK_S_MAX:
             return ""
-        if where := "".join(map(_program_on, (self, *_pollers()))):
-            return f"the client's thread is stuck{where}"
-        self._stuck_s = 0.0  # it is only slow, as in a throttled container
-        return ""
+        return f"the client's thread is stuck{''.join(filter(None, map(_program_on, (self, *_pollers()))))}"
 
     def _note_progress(self) -> None:
         if not any(map(_program_on, _pollers())):
@@ -133,10 +132,10 @@ def _pollers() -> list[threading.Thread]:
     return [each for each in threading.enumerate() if GRPC_POLLER in each.name]
 
 
-def _program_on(thread: threading.Thread) -> str:
+def _program_on(thread: threading.Thread) -> str | None:
     """Where a thread of ours or of gRPC runs the program's code, as a clause; empty if it runs none.
 
-    An import runs modules and import hooks, so within one only `__del__` and `weakref.finalize` count.
+    None within an import, which runs modules and import hooks, unless a finalizer has interrupted that.
     """
     if pauses_collector := sys.version_info < (3, 11, 9) and gc.isenabled():
         gc.disable()  # there a finalizer within the next call can freeze Python
@@ -148,11 +147,9 @@ def _program_on(thread: threading.Thread) -> str:
     stack = list(takewhile(lambda each: each[0].f_code.co_qualname != "Thread.run", walk_stack(top) if top else ()))
     is_finalizing = any(frame.f_code.co_qualname.endswith(("__del__", "finalize.__call__")) for frame, _ in stack)
     if not is_finalizing and any(frame.f_code.co_filename.startswith("<frozen importlib") for frame, _ in stack):
-        return ""
+        return None
     for frame, line in stack:
-        module = str(frame.f_globals.get("__name__"))
-        is_standard = module.partition(".")[0] in sys.stdlib_module_names
-        if not f"{module}.".startswith((*HIDDEN, "threading.")) and (is_finalizing or not is_standard):
+        if not f"{frame.f_globals.get('__name__')}.".startswith((*HIDDEN, "threading.", "selectors.")):
             return f" in a finalizer of this program, at {frame.f_code.co_filename}:{line}"
     return ""
 

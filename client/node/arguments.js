@@ -2,7 +2,7 @@
 "use strict";
 
 const { inspect } = require("node:util");
-const { isGeneratorFunction, isGeneratorObject, isMap, isPromise, isSet } = require("node:util").types;
+const { isGeneratorFunction, isGeneratorObject, isMap, isSet } = require("node:util").types;
 const { invalid } = require("./error");
 const { emitWarning } = require("./text");
 
@@ -43,18 +43,16 @@ function checkBody(body, rule = FUNCTION) {
   };
 }
 
-/** Undefined if there is nothing to wait for. A subclass's own `then` would take this for the program's look. */
+/** Undefined if there is nothing to wait for. A block's own calls are left to it, or they would count as seen. */
 function settled(value, depth, onFailure) {
-  const within = (each, depthLeft = depth) => settled(each, depthLeft, onFailure);
-  if (isPromise(value)) return Promise.prototype.then.call(value, within, onFailure);
-  const waits = depth ? partsOf(value).map((each) => within(each, depth - 1)).filter(Boolean) : [];
-  return waits.length ? Promise.all(waits) : undefined;
-}
-
-function partsOf(value) {
-  if (Array.isArray(value) || isSet(value) || isMap(value)) return [...value.values()];
-  const isPlain = isRecord(value) && Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null;
-  return isPlain ? Object.values(Object.getOwnPropertyDescriptors(value)).map((each) => each.value) : [];
+  if (typeof value?.then === "function" && !("isWatched" in value)) {
+    return Promise.resolve(value).then((result) => settled(result, depth, onFailure), onFailure);
+  }
+  if (!depth || !(Array.isArray(value) || isSet(value) || isMap(value))) return undefined;
+  const waits = new Set();
+  value.forEach((each) => waits.add(settled(each, depth - 1, onFailure)));
+  waits.delete(undefined);
+  return waits.size ? Promise.all(waits) : undefined;
 }
 
 /** Refuse unknown options: with a misspelt `keepResource`, the resource would be deleted. */

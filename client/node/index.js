@@ -8,7 +8,7 @@ const { hostId } = require("./host");
 const { ACQUIRE, RELEASE, RENEW, Lease } = require("./leases");
 const { acquireRequest, asyncDispose, idOf, openSession, release, renew } = require("./leases");
 const { Leasing } = require("./leasing");
-const { Watch, get, listCalls } = require("./reads");
+const { LISTS, Watch, get, list } = require("./reads");
 const { VARIABLES, settingsOf } = require("./settings");
 const { temporaryCalls } = require("./temporary");
 const { Worker } = require("./worker");
@@ -29,7 +29,15 @@ class Truck {
   constructor(thread) {
     const leasing = new Leasing(thread);
     this.#thread = thread;
-    Object.assign(this, temporaryCalls((work) => work(leasing)), listCalls(thread));
+    Object.assign(this, temporaryCalls((work) => work(leasing)));
+  }
+
+  static {
+    for (const [name, row] of Object.entries(LISTS)) {
+      this.prototype[name] = function (options) {
+        return list(this.#thread, row, options);
+      };
+    }
   }
 
   async session(options) {

@@ -47,12 +47,6 @@ async function* list(thread, [method, items, filters], options) {
   } while (request.pageToken);
 }
 
-/** A truck's `listLeases` and its siblings. */
-function listCalls(thread) {
-  const calls = Object.entries(LISTS).map(([name, row]) => [name, (options) => list(thread, row, options)]);
-  return Object.fromEntries(calls);
-}
-
 /** It begins at once, unlike a generator, and keeps the process alive only while the program waits for it. */
 class Watch {
   #thread;
@@ -117,4 +111,4 @@ class Watch {
   }
 }
 
-module.exports = { Watch, get, listCalls };
+module.exports = { LISTS, Watch, get, list };

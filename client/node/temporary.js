@@ -14,7 +14,7 @@ const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments"
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
 const { keepAs, linkProblem } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
-const { BUCKET_SCHEME, isInBucket, isMissing, isThere, locationOf } = require("./places");
+const { BUCKET_SCHEME, isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
@@ -230,7 +230,7 @@ class Block {
 
   async keepAs(path, options) {
     const given = [check("path", textOf(path), LOCATION), checkOptions(options, { ...CALL, mode: MODE })];
-    await this.#confirmLease(options?.timeoutMs);
+    if (await isNameGone(this.place)) await this.#confirmLease(options?.timeoutMs); // a cleanup may have deleted it
     await keepAs(this, ...given);
   }
 

@@ -12,9 +12,9 @@ import asyncio
 import base64
 import os
 import re
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -61,6 +61,8 @@ T = TypeVar("T")
 
 LOOK_UPS_MAX = 3
 """How often `use` looks for the owner, if that changes between the look and the acquire."""
+DESCRIPTORS_AT_ONCE = 200
+"""The search for open files pauses after so many. On a thread it would wait for the GIL after each one."""
 MODE_MAX = 0o7777
 TAKE_BACK_S = 1.0
 """How long the end of a block waits to take back a ticket that nobody got. Heartbeats go on trying."""
@@ -229,7 +231,8 @@ class Temporary(ShortTracebacks, ABC):
                 logger.warning("%s", problem)
 
     async def _link_problem(self, timeout: float | None, *, stays: bool) -> str:
-        for name, link in (await self._on_disk(results.drawn_behind_links, self.path, stays)).items():
+        look = partial(results.drawn_behind_links, self.path, stays)
+        for name, link in (await self._on_disk(look, pool=ThreadPoolExecutor(1))).items():  # the loop's may be full
             with suppress(GarbageTruckError):
                 if (await self._run(self._leasing.find_owner(places.place_of(str(name)), "", "", timeout))).is_kept:
                     continue
@@ -285,7 +288,9 @@ class Temporary(ShortTracebacks, ABC):
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return
         self._require_thing("keep_as")
-        await self._confirm_lease("keep_as", timeout)
+        self._require_lease("keep_as")
+        if places.is_missing(self._entered_place()):  # a cleanup may have deleted it
+            await self._confirm_lease("keep_as", timeout)
         named = places.spelled_like(destination, typed)
         if self._entered_place().root:  # it is on the same mount, and no root lies within another
             named.mount_point = ""
@@ -295,6 +300,7 @@ class Temporary(ShortTracebacks, ABC):
             mode=mode,
             record_keep=lambda: self._run(self._leasing.keep(named, "", timeout, is_destination=True)),
             is_alone=partial(self._is_alone, timeout),
+            open_files=self._open_files,
             link_problem=partial(self._link_problem, timeout, stays=False),
             require_lease=partial(self._require_lease, "keep_as"),
             temp_file=partial(self._temp_file, timeout=timeout),
@@ -345,22 +351,30 @@ class Temporary(ShortTracebacks, ABC):
         return cast("str", self._call(call, partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
-        is_local = not places.is_in_bucket(self._entered_place())
-        if is_local and (writing := await self._on_disk(results.descriptors_writing, self.path)):
-            self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
-            await self._on_disk(results.flush, writing)
         lease = None if self._block is None or self._is_kept else self._block.lease
         asked = self._leasing.ticket_request(
             self._entered_place(), self._ticket, lease.generation if lease else 0, ttl_ms
         )
         try:
-            return await self._run(self._make_ticket(lease, asked, timeout))
+            ticket = await self._run(self._make_ticket(lease, asked, timeout))
+            if not places.is_in_bucket(self._entered_place()) and (writing := await self._open_files()):
+                self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
+                results.flush(writing)  # not on a thread, where its references to half-built objects break the program
         except (Refused, Unavailable, LeaseLost):
             raise
         except BaseException:
             if self._block is not None:  # the ticket of a permanent thing may just expire
                 self._session.owe(partial(self._leasing.take_back, asked))
             raise
+        return ticket
+
+    async def _open_files(self) -> dict[int, str]:
+        found = []
+        for count, each in enumerate(results.descriptors_writing(self.path), 1):
+            found.append(each)
+            if count % DESCRIPTORS_AT_ONCE == 0 and self._is_awaited():
+                await asyncio.sleep(0)
+        return dict(filter(None, found))
 
     async def _make_ticket(self, lease: Lease | None, asked: dict[str, Any], timeout: float | None) -> str:
         if lease is not None:
@@ -386,6 +400,9 @@ class Temporary(ShortTracebacks, ABC):
         return cast("None", self._call(self._calls.add("end_ticket"), self._end_ticket_now))
 
     async def _end_ticket_now(self) -> None:
+        if self._is_awaited():
+            await asyncio.sleep(0)  # the other tasks of one `gather` begin
+            await self._calls.wait_for("keep")
         if not self._is_open:  # the end of the block has decided
             return
         if problem := self._not_awaited():
@@ -467,10 +484,11 @@ class Temporary(ShortTracebacks, ABC):
     async def _in_known_root(self, place: Place) -> Place:
         return await places.in_known_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
 
-    async def _on_disk(self, work: Callable[..., T], *arguments: object) -> T:
-        """Do something that may take long, without stopping the program's loop. Its threads end with the main one."""
-        has_threads = self._is_awaited() and threading.main_thread().is_alive()
-        return await asyncio.to_thread(work, *arguments) if has_threads else work(*arguments)
+    async def _on_disk(self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None) -> T:
+        """Do something that may take long, without stopping the program's loop."""
+        if not self._is_awaited():
+            return work(*arguments)
+        return await asyncio.get_running_loop().run_in_executor(pool, work, *arguments)
 
     # -- The block -----------------------------------------------------------------------------------------------------
 

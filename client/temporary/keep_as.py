@@ -34,6 +34,7 @@ class KeepAs:
     record_keep: Callable[[], Awaitable[KeepResponse]]
     is_alone: Callable[[], Awaitable[bool]]
     """Whether the block's lease is the only claim on the source. Raises if that lease is lost."""
+    open_files: Callable[[], Awaitable[dict[int, str]]]
     link_problem: Callable[[], Awaitable[str]]
     require_lease: Callable[[], None]
     temp_file: Callable[[str | None], AbstractAsyncContextManager[Path]]
@@ -50,7 +51,7 @@ class KeepAs:
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
             raise _shared_folder(source)
-        for file in (await self.on_disk(results.descriptors_writing, source)).values():
+        for file in (await self.open_files()).values():
             raise invalid("keep_as", f"{file} is still open for writing; close it first")
         if is_folder and (problem := await self.link_problem()):
             raise invalid("keep_as", problem)

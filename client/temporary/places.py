@@ -135,7 +135,7 @@ def _below_marks(path: Path) -> Place:
 def _mark(root: str, name: str) -> str:
     """Empty if there is none, or if the folder is closed to this user. Raises `InvalidArgument` if nobody can tell."""
     try:
-        with open(f"{root}/{name}", "rb", buffering=0, opener=without_waiting) as file:
+        with open(f"{root}/{name}", "rb", buffering=0, opener=_without_waiting) as file:
             return (file.read(MARK_BYTES_MAX) or b"").decode(errors="replace").strip()
     except OSError as error:
         is_closed = isinstance(error, PermissionError) and not os.path.lexists(f"{root}/{name}")
@@ -145,7 +145,7 @@ def _mark(root: str, name: str) -> str:
         raise invalid("", f"{problem}; mend that, and try again") from error
 
 
-def without_waiting(path: str, flags: int) -> int:
+def _without_waiting(path: str, flags: int) -> int:
     """Any user can put a pipe into /tmp."""
     return os.open(path, flags | getattr(os, "O_NONBLOCK", 0))
 

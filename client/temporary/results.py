@@ -10,19 +10,15 @@ import io
 import os
 import re
 import shutil
-import signal
 import stat
-import struct
-from collections import deque
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
 from garbagetruck.base.mounts import mount_id
-from garbagetruck.base.nfs import steps_of
-from garbagetruck.base.platforms import fcntl
+from garbagetruck.base.nfs import is_nfs, steps_of
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
@@ -31,10 +27,6 @@ PERMISSIONS = 0o777
 """What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
 BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 LOOK_ENTRIES_MAX = 100_000
-FEW_DESCRIPTORS = 256
-LOCK = struct.Struct("h30x")
-_LOCKED: deque[ExitStack] = deque(maxlen=16)
-"""The latest locked files stay open, because any close ends this process's POSIX locks on a file, such as SQLite's."""
 
 
 def check_destination(source: Path, destination: Path, *, is_folder: bool) -> None:
@@ -74,46 +66,31 @@ def _within(thing: Path) -> Iterator[tuple[Path, int]]:
                 yield from _within(Path(each))
 
 
-def _has_no_writer(file: Path) -> bool:
-    """Linux grants a read lease only then, and only to the owner of a local file."""
-    with suppress(OSError), ExitStack() as closing:
-        opened = closing.enter_context(open(file, "rb", buffering=0, opener=places.without_waiting))
-        if LOCK.unpack(fcntl.fcntl(opened, fcntl.F_OFD_GETLK, LOCK.pack(fcntl.F_WRLCK))) != (fcntl.F_UNLCK,):
-            _LOCKED.append(closing.pop_all())
-        fcntl.fcntl(opened, fcntl.F_SETSIG, signal.SIGURG)  # a writer that comes now would send SIGIO, which kills
-        fcntl.fcntl(opened, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        return fcntl.fcntl(opened, fcntl.F_SETLEASE, fcntl.F_UNLCK) == 0
-    return False
+def descriptors_writing(thing: Path) -> Iterator[tuple[int, str] | None]:
+    """For each descriptor of this process: it and its file, if it writes to the thing or within it. Only Linux tells.
 
-
-def descriptors_writing(thing: Path) -> dict[int, str]:
-    """This process's descriptors that write to a file, or within a folder, with their files. Only Linux tells.
-
-    A process with far more descriptors than the thing has files asks about each file first.
+    Opening the file to ask the kernel would be quicker. But closing it ends this process's locks, such as SQLite's.
     """
-    real, found, files_max = os.path.realpath(thing), {}, int(_status("FDSize") or 0) - FEW_DESCRIPTORS
-    files = enumerate(_within(Path(real)))
-    if all(count < files_max and (not stat.S_ISREG(mode) or _has_no_writer(each)) for count, (each, mode) in files):
-        return {}
+    real = os.path.realpath(thing)
     with suppress(OSError), os.scandir("/proc/self/fd") as links:
         for link in links:
             with suppress(OSError):  # the mode of such a link says how its file was opened
                 file = os.readlink(link)  # noqa: PTH115 - a server has thousands
                 is_within = f"{file}/".startswith(f"{real}/") and os.path.lexists(file)
-                if is_within and link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
-                    found[int(link.name)] = file
-    return found
+                is_writing = is_within and link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
+                yield (int(link.name), file) if is_writing else None
 
 
 def flush(descriptors: Collection[int]) -> None:
-    """Write to the disk what `open` has buffered for these. Only the collector has a list of Python's open files."""
+    """Write what `open` has buffered for these. Python has no list of its open files, except the collector's."""
     for each in gc.get_objects():
         if type(each) in BUFFERS:
             with suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
                 if each.fileno() in descriptors:
                     each.flush()
     for each in filter(os.path.isfile, descriptors):  # it may be a pipe, or closed by now
-        os.fsync(each)
+        if is_nfs(os.fstat(each).st_dev):  # another machine sees only what the server has
+            os.fsync(each)
 
 
 def drawn_behind_links(thing: Path, stays: bool) -> dict[Path, Path]:
@@ -171,17 +148,10 @@ def _sync(path: Path, mode: int | None = None, uid: int | None = None, *, is_req
         os.close(descriptor)
 
 
-def _status(field: str) -> str:
-    """A number that Linux tells about this process. Empty elsewhere."""
-    with suppress(OSError):
-        return "".join(re.findall(rf"\n{field}:\s*(\d+)", Path("/proc/self/status").read_text("latin-1")))
-    return ""
-
-
 def _umask() -> int:
-    """Without Linux it has to be set for a moment, and another thread then makes a private file."""
-    if told := _status("Umask"):
-        return int(told, 8)
+    """Linux tells it. Elsewhere it has to be set for a moment, and another thread then makes a private file."""
+    with suppress(OSError, IndexError):
+        return int(re.findall(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())[0], 8)
     os.umask(umask := os.umask(0o077))
     return umask
 
