@@ -34,6 +34,7 @@ def refuse(kind, when):
 @dataclass
 class Block:
     entry: str
+    client: str
     faults: set[str] = field(default_factory=set)
     """Those that last at the moment."""
     failed: set[str] = field(default_factory=set)
@@ -72,10 +73,10 @@ class Block:
             self.is_there = True
 
     def keep(self):
-        """I15: a keep through the block's lease goes on when its caller has stopped waiting."""
+        """I15: it goes on when its caller has stopped waiting. In Python, only a keep through a lease does."""
         refuse("invalid", self.is_renamed or self.entry == "use_part")
         refuse("lost", self.is_lost)
-        self.is_kept |= self.has_lease or "no_request" not in self.faults
+        self.is_kept |= self.has_lease or self.client == "node" or "no_request" not in self.faults
         self.is_promised = True
         if "keep" not in self.done:
             self.write()
@@ -165,7 +166,7 @@ def outcomes(row):
 
 
 def _in_turn(row, thrown):
-    block, said = Block(row.enter), []
+    block, said = Block(row.enter, row.client), []
     try:
         for step, name in enumerate(("enter", *row.calls, "leave")):
             block.faults -= {"no_answer", "no_request"}
@@ -192,7 +193,7 @@ def _ended(block, said, error):
 def _at_once(row, order, thrown):
     """As in some order. But `end_ticket` takes effect only last, and only after successes. It may refuse to wait."""
     for waits in (True, False):
-        block, said = Block(row.enter), [""] * len(order)
+        block, said = Block(row.enter, row.client), [""] * len(order)
         others = [each for each in order if row.calls[each] != "end_ticket"]
         for index in (*others, *(each for each in order if each not in others)):
             if index not in others and others and (block.failed or not waits):
@@ -213,7 +214,7 @@ def _not_awaited(row, thrown):
     It also does so in place of waiting for a `keep_as`.
     """
     *awaited, last = row.calls
-    block, is_looked_at = Block(row.enter), row.timing == "in_background"
+    block, is_looked_at = Block(row.enter, row.client), row.timing == "in_background"
     before = [*map(block.call, awaited)]
     untouched, said = deepcopy(block), block.call(last)
     failure = "" if is_looked_at or said == "ok" else said

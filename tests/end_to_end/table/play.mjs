@@ -5,7 +5,7 @@ import { connect } from "garbagetruck-cluster";
 
 const lines = createInterface(process.stdin)[Symbol.asyncIterator]();
 const given = JSON.parse((await lines.next()).value);
-const truck = await connect(given.endpoints, { timeoutMs: given.timeout_s * 1000 });
+const truck = await connect(given.endpoints, { timeoutMs: 30_000 });
 const tell = (said) => (console.log(JSON.stringify(said)), lines.next());
 const nameOf = (error) => (console.error(error.message), error.reason || error.kind || error.code || error.message);
 const saidBy = (call) => call.then(() => "ok", nameOf);
@@ -15,8 +15,9 @@ const gates = [0, 1].map(() => {
   return () => (--missing || open(tell(null)), opened);
 });
 
-function begin(thing, name, row) {
-  const limit = row.fault.startsWith("no_") ? { timeoutMs: given.timeout_s * 1000 } : {};
+function begin(thing, name, row, step) {
+  const isStruck = row.fault.startsWith("no_") && step === row.at;
+  const limit = isStruck ? { timeoutMs: name === "keep" ? 100 : 30_000 } : {};
   if (name === "keep") return thing.keep(limit);
   if (name === "hand_over") return thing.handOver("2h", limit);
   if (name === "end_ticket") return thing.endTicket();
@@ -38,7 +39,7 @@ async function play(row) {
     if (isAtOnce) seen.calls = await Promise.all(row.calls.map((each) => saidBy(begin(thing, each, row))));
     for (const [index, name] of isAtOnce ? [] : row.calls.entries()) {
       await reach(index + 1);
-      const call = begin(thing, name, row);
+      const call = begin(thing, name, row, index + 1);
       if (row.timing === "in_turn" || index + 1 < row.calls.length) seen.calls.push(await saidBy(call));
       else seen.calls.push(row.timing === "in_background" ? saidBy(call) : "unseen");
     }

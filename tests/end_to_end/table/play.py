@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 import garbagetruck
 
 GIVEN = json.loads(input())
-TRUCK = garbagetruck.connect_sync(GIVEN["endpoints"], timeout=GIVEN["timeout_s"])
+TRUCK = garbagetruck.connect_sync(GIVEN["endpoints"], timeout=30)
 GATE = threading.Barrier(len(GIVEN["rows"]), lambda: (print("null", flush=True), input()))
 
 
@@ -33,8 +33,10 @@ async def said_by(call):
     return "ok"
 
 
-def begin(thing, name, row):
-    limit = {"timeout": GIVEN["timeout_s"]} if row["fault"].startswith("no_") else {}
+def begin(thing, name, row, step=0):
+    """Without a timeout, a keep would wait until the fault is over. One by a lease waits for all of it."""
+    is_struck = row["fault"].startswith("no_") and step == row["at"]
+    limit = {"timeout": 0.1 if name == "keep" and thing.lease else 30} if is_struck else {}
     calls = {
         "keep": lambda: thing.keep(**limit),
         "hand_over": lambda: thing.hand_over("2h", **limit),
@@ -44,9 +46,9 @@ def begin(thing, name, row):
     return calls.get(name, lambda: thing.keep_as(row["destinations"][name], **limit))()
 
 
-def caught(thing, name, row):
+def caught(*call):
     try:
-        result = begin(thing, name, row)
+        result = begin(*call)
     except Exception as error:  # noqa: BLE001
         return asyncio.sleep(0, name_of(error))
     return said_by(result) if inspect.isawaitable(result) else asyncio.sleep(0, "ok")
@@ -74,7 +76,7 @@ async def play(row):
             for step, name in enumerate(row["calls"] if row["timing"] != "at_once" else (), 1):
                 reach(step)
                 if row["timing"] == "in_turn" or step < len(row["calls"]):
-                    seen["calls"].append(await caught(thing, name, row))
+                    seen["calls"].append(await caught(thing, name, row, step))
                 elif row["timing"] == "in_background":
                     background.append(asyncio.create_task(caught(thing, name, row)))
                 else:

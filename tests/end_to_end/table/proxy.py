@@ -51,7 +51,8 @@ class Proxy(grpc.GenericRpcHandler):
 
     async def _lose(self, key, context):
         self.struck.add(key)
-        await context.abort(grpc.StatusCode.UNAVAILABLE, "the connection was lost")
+        is_final = self.fault.startswith("no_")  # a client takes UNKNOWN as it takes its deadline
+        await context.abort(grpc.StatusCode.UNKNOWN if is_final else grpc.StatusCode.UNAVAILABLE, "it was lost")
 
 
 def _request_id(path, request):

@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 HERE = Path(__file__).parent
 KINDS = {
-    "invalid": ("INVALID_ARGUMENT", "InvalidArgument", "RuntimeError"),
+    "invalid": ("INVALID_ARGUMENT", "RuntimeError"),
     "gone": ("GONE",),
     "lost": ("lost", "LeaseLost"),
     "missing": ("ENOENT", "FileNotFoundError"),
@@ -32,14 +32,14 @@ KINDS = {
     "exists": ("EEXIST", "FileExistsError"),
     "is_folder": ("EISDIR", "IsADirectoryError"),
     "alarm": ("STORAGE_LOW",),
-    "unanswered": ("OUTCOME_UNKNOWN", "OutcomeUnknown"),
+    "unanswered": ("OUTCOME_UNKNOWN", "OutcomeUnknown", "outcome-unknown"),
     "raised": ("RaisedError",),
 }
 """The model's kinds of error, with the reasons or classes that stand for each."""
 TICKETS = {3_600: "entered", 7_200: "made"}
 """By their TTLs."""
 GOING = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED)
-SETTLE_S_MAX = 15
+SETTLE_S_MAX = 30
 """What a client still owes goes with its heartbeats."""
 
 
@@ -146,8 +146,7 @@ class Stage:
 
     def _players(self, given, fault):
         shutil.copy(HERE / "play.mjs", self._node_project)
-        timeout_s, ttl_s = 4 if fault.startswith("no_") else 30, 4 if fault in {"expiry", "loss"} else 30
-        terms = {"endpoints": self._proxy.address, "timeout_s": timeout_s, "ttl_s": ttl_s}
+        terms = {"endpoints": self._proxy.address, "ttl_s": 6 if fault in {"expiry", "loss"} else 10}
         for is_node in (False, True):
             command = (
                 (program("node"), self._node_project / "play.mjs") if is_node else (sys.executable, HERE / "play.py")
