@@ -119,12 +119,12 @@ MUTANTS = {
     "a-link-leaves-its-folder-unheld": (
         "client.temporary.places.places_on_the_way",
         lambda _: (),
-        "integration/temporary/test_places.py::test_i1_use_holds_both_ends_of_a_link",
+        "integration/temporary/test_blocks.py::test_i1_use_holds_both_ends_of_a_link",
     ),
     "a-remembered-folder-is-still-the-root": (
         "client.temporary.places.seen_root",
         lambda _: None,
-        "integration/temporary/test_places.py::test_i16_new_things_follow_a_root_that_was_copied",
+        "integration/temporary/test_blocks.py::test_i16_new_things_follow_a_root_that_was_copied",
     ),
     "keep-as-renames-what-others-hold": (
         "client.temporary.leasing.Leasing.is_alone",

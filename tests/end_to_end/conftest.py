@@ -14,7 +14,9 @@ import pytest
 import garbagetruck
 from garbagetruck.client import Brake
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
+from tests.end_to_end.apps import _shared_app, app, new_app  # noqa: F401
 from tests.end_to_end.client_drivers import ProcessDriver, PythonDriver
+from tests.integration.temporary.conftest import admin, folder, node, variables  # noqa: F401
 from tests.programs import program
 
 
@@ -48,15 +50,15 @@ def shared(_shared_cluster: LocalCluster) -> LocalCluster:
 @pytest.fixture(scope="package")
 def node_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A user's folder, with the published files of the Node.js package and its pinned dependencies."""
-    folder, source = tmp_path_factory.mktemp("node"), Path(__file__).parents[2] / "client/node"
-    package = folder / "node_modules/garbagetruck-cluster"
+    project, source = tmp_path_factory.mktemp("node"), Path(__file__).parents[2] / "client/node"
+    package = project / "node_modules/garbagetruck-cluster"
     package.mkdir(parents=True)
     for name in (*json.loads((source / "package.json").read_text())["files"], "package.json", "package-lock.json"):
         shutil.copy(source / name, package)
     flags = ("--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier")
     subprocess.run([program("npm"), "ci", *flags], cwd=package, check=True)
-    shutil.copy(Path(__file__).with_name("client_driver.js"), folder)
-    return folder
+    shutil.copy(Path(__file__).with_name("client_driver.js"), project)
+    return project
 
 
 @pytest.fixture
@@ -78,5 +80,5 @@ async def driver(request):
         yield python
         await python("disconnect")
         return
-    async with ProcessDriver.running(*request.getfixturevalue("command_of")("node")) as node:
-        yield node
+    async with ProcessDriver.running(*request.getfixturevalue("command_of")("node")) as running:
+        yield running

@@ -216,28 +216,3 @@ def test_ordinary_worker_reads_its_host_id_through_a_link(start, folder):
     os.lchown(root / ".garbagetruck-host", BOB, BOB)
     worker = start(as_user(BOB, [*GARBAGETRUCK, "worker", "host", "--root", root]))
     assert "as host pod-0123456789abcdef" in worker.stderr.readline()
-
-
-IN_A_ROOT = {
-    "python use": "with g.use(sys.argv[1]): pass",
-    "python temp_file": "with g.temp_file(os.path.dirname(sys.argv[1])): pass",
-    "python keep_as": "with g.temp_file() as file: file.keep_as(sys.argv[1])",
-    "node use": "g.use(process.argv[1], () => {})",
-    "node tempFile": "g.tempFile(path.dirname(process.argv[1]), () => {})",
-    "node keepAs": "g.tempFile((file) => file.keepAs(process.argv[1]))",
-}
-
-
-@pytest.mark.parametrize("call", IN_A_ROOT)
-def test_i14_root_of_another_clusters_worker_is_refused(start, folder, node_project, call):
-    worker = serve(start, root := public(folder / "root"))
-    worker.terminate()
-    worker.wait()
-    (root / "thing").touch()
-    command = {
-        "python": [sys.executable, "-c", f"import garbagetruck as g, os, sys\n{IN_A_ROOT[call]}"],
-        "node": [program("node"), "-e", f'const g = require("garbagetruck-cluster"); {IN_A_ROOT[call]}'],
-    }[call.split()[0]]
-    assert start([*command, root / "thing"], cwd=node_project).wait() == 0
-    (root / ".garbagetruck-fence-cluster").write_text("other\n")
-    assert "a root of another cluster" in start([*command, root / "thing"], cwd=node_project).communicate("")[1]

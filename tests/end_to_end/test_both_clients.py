@@ -1,175 +1,179 @@
-"""One call in one block, in Python and in Node.js: what it makes of links, copied markers, owners and open files."""
+"""New things, `use` and tickets, in Python and in Node.js, against a real node that enforces grants."""
 
-import json
-import os
+import re
 import shutil
-import subprocess
-import sys
-from contextlib import ExitStack
-from pathlib import Path
-
-import pytest
 
 import garbagetruck
-from garbagetruck.base.hosts import HOST_FILE
-from garbagetruck.base.roots import HANDLER_FILE, ID_FILE
-from tests.integration.temporary.conftest import _variables, admin, node  # noqa: F401
-from tests.programs import program
+from garbagetruck.base.hosts import holder_host
+from garbagetruck.base.roots import ID_FILE
+from tests.end_to_end.apps import refuses
+from tests.integration.temporary.support import TICKETS, contents, goes, holders, mode_of, sent, standing
+from tests.support.waiting import until
 from tests.unit.api.callers import token
 
-PYTHON = """
-import json, logging.handlers, os, subprocess, sys, garbagetruck
-given, said = json.loads(sys.argv[1]), {"reason": "", "lease": None, "walked": False}
-logging.getLogger().addHandler(log := logging.handlers.BufferingHandler(99))
-sys.addaudithook(lambda _, named: named[:1] == ("/proc/self/fd",) and said.update(walked=True))
-opened = [os.open("/dev/null", os.O_RDONLY) for _ in range(given["descriptors"])]
-try:
-    with getattr(garbagetruck, given["block"])(given["at"]) as thing:
-        said["lease"] = thing.lease and thing.lease.resource
-        subprocess.run(given["shell"], shell=True, check=True, env=os.environ | {"T": str(thing)})
-        opened += [open(f"{thing}{each}", "w") for each in given["writes"]]
-        getattr(thing, given["call"][0])(*given["call"][1:])
-except garbagetruck.GarbageTruckError as error:
-    said["reason"] = error.reason or "INVALID_ARGUMENT"
-print(json.dumps(said | {"warnings": " ".join(each.getMessage() for each in log.buffer)}))
-"""
-NODE = """
-const [fs, given] = [require("node:fs"), JSON.parse(process.argv[1])];
-const said = { reason: "", lease: null, walked: false, warnings: "" };
-for (const [owner, name] of [[fs, "readlinkSync"], [fs.promises, "readlink"]]) {
-  const call = owner[name];
-  owner[name] = (link) => ((said.walked ||= `${link}`.startsWith("/proc/self/fd/")), call(link));
-}
-const camel = (name) => name.replace(/_(.)/, (_, letter) => letter.toUpperCase());
-process.on("warning", ({ message }) => (said.warnings += message)).on("exit", () => console.log(JSON.stringify(said)));
-for (let count = 0; count < given.descriptors; count++) fs.openSync("/dev/null");
-require("garbagetruck-cluster")[camel(given.block)](given.at, async (thing) => {
-  said.lease = thing.lease?.resource ?? null;
-  require("node:child_process").execSync(given.shell, { env: { ...process.env, T: `${thing}` } });
-  for (const each of given.writes) fs.openSync(`${thing}${each}`, "w");
-  await thing[camel(given.call[0])](...given.call.slice(1));
-}).catch((error) => (said.reason = error.reason ?? error.stack));
-"""
-REFUSED = "INVALID_ARGUMENT"
-as_root = pytest.mark.skipif(os.geteuid(), reason="it changes owners, or mounts")
+# -- New things --------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=["python", "node"])
-def run(request):
-    """`shell` runs in the block, with the thing's path in $T. The files at the endings `writes` then stay open."""
-    is_python = request.param == "python"
-    command = [sys.executable, "-c", PYTHON] if is_python else [program("node"), "-e", NODE]
-    project = None if is_python else request.getfixturevalue("node_project")
-
-    def run(block, at, *call, shell=":", writes=(), descriptors=0, under=()):
-        given = {"block": block, "at": at, "call": call, "shell": shell, "writes": writes, "descriptors": descriptors}
-        return json.loads(subprocess.check_output([*under, *command, json.dumps(given, default=str)], cwd=project))
-
-    return run
+def test_things_are_private_and_go(app, node):
+    with app.temp_dir(prefix="a-", suffix=".d") as work, app.temp_file(prefix=None, suffix=None) as file:
+        assert re.fullmatch(rf"{node.files}/a-gt0[a-z2-7]{{13}}\.d", str(work))
+        assert (mode_of(work), mode_of(file), len(file.path.name)) == (0o700, 0o600, 16)
+        assert (work.lease.resource, work.lease.holder) == (str(work), f"app-temp@{holder_host()}")
+        assert work.lease.session_id == file.lease.session_id
+        (work / "x").touch()
+    refuses("^(RuntimeError|INVALID_ARGUMENT) .*only within the (`with` )?block", file.keep)
+    goes(work, file)
 
 
-@pytest.fixture
-def folder(node, tmp_path):  # noqa: F811
-    (made := node.files / tmp_path.name).mkdir()
-    return made
+def test_folder_goes_after_kill(new_app, variables):
+    with new_app() as app:
+        work = app.temp_dir(ttl=1)
+        assert work.path.is_dir()
+    goes(work)
 
 
-@pytest.mark.parametrize(("block", "shell", "file"), [("temp_file", ":", ""), ("temp_dir", "touch $T/a $T/b", "/b")])
-def test_only_an_open_file_has_the_descriptors_searched(run, folder, block, shell, file):
-    for call in (("hand_over", "1s"), ("keep_as", folder / "result")):
-        said = run(block, folder, *call, shell=shell, descriptors=900, writes=[file])
-        assert "still open" in said["warnings"] if call[0] == "hand_over" else said["reason"] == REFUSED
-        said = run(block, folder, *call, shell=shell, descriptors=900)
-        assert (said["reason"], said["warnings"], said["walked"]) == ("", "", False)
+def test_mode_holds_and_a_missing_dir_is_made_like_its_parent(app, folder, monkeypatch):
+    folder.chmod(0o2770)
+    monkeypatch.setenv("GARBAGETRUCK_DIR", str(folder / "a/b"))
+    with app.temp_file(mode=0o1666) as file:
+        assert (file.path.parent, mode_of(file.path.parent), mode_of(file)) == (folder / "a/b", 0o2770, 0o1666)
 
 
-def test_look_for_open_files_ends_no_lock():
-    with garbagetruck.temp_file() as file, file.path.open("w") as locked, ExitStack() as opened:
-        for _ in range(300):
-            opened.enter_context(Path(os.devnull).open())
-        os.lockf(locked.fileno(), os.F_LOCK, 0)
-        file.hand_over("1s")
-        assert "lock:" in Path(f"/proc/self/fdinfo/{locked.fileno()}").read_text()
+def test_bad_argument_is_named(app):
+    for name, values in {"prefix": ["../"], "suffix": ["/x"], "mode": ["w"], "dir": ["gs://b/", "s3:/media"]}.items():
+        for value in values:
+            refuses(f"^INVALID_ARGUMENT {name}: ", app.temp_file, **{name: value})
+    for mode in (600, 644, 777, 1777, 2770):
+        refuses(f'^INVALID_ARGUMENT mode: .*(write 0o{mode}|with the "0o")', app.temp_file, mode=mode)
 
 
-@pytest.mark.parametrize(
-    ("links", "is_refused", "warns"),
-    [
-        ("ln -s {folder}/current/a $T/link", True, True),
-        ("ln -s . $T/here; mkdir $T/deep; ln -s ../here/../current/../permanent $T/deep/link", True, True),
-        ("ln -s $T {folder}/back; ln -s ../back/a $T/link", True, False),
-        ("ln -s a $T/b; ln -s b $T/link; ln -s loop $T/loop; ln -s {folder}/release $T/kept", False, False),
-    ],
-    ids=["parent", "passing", "itself", "harmless"],
-)
-def test_i14_link_into_a_temporary_thing_is_noticed(run, folder, links, is_refused, warns):
-    with garbagetruck.temp_dir(folder) as other, garbagetruck.temp_file(folder) as kept:
-        kept.keep()
-        (folder / "current").symlink_to(other)
-        (folder / "release").symlink_to(kept)
-        shell = f"rm -f {folder}/back; touch $T/a; {links.format(folder=folder)}"
-        assert run("temp_dir", folder, "keep_as", folder / "result", shell=shell)["reason"] == REFUSED * is_refused
-        said = run("temp_dir", folder, "keep", shell=shell)
-        assert (said["reason"], str(other) in said["warnings"], bool(said["warnings"])) == ("", warns, warns)
+def test_refusals_list_the_choices_and_write_nothing(app, node, tmp_path):
+    for each in (copy := tmp_path / "copy", stranger := tmp_path / "stranger"):
+        each.mkdir()
+    shutil.copy(node.files / ID_FILE, copy)
+    (stranger / ID_FILE).write_text("0" * 32)
+    causes = dict.fromkeys((tmp_path, "s3://b/"), "lies in no root that GarbageTruck cleans; you may use")
+    causes |= {copy: "only a copy of the nodes' root", stranger: "another cluster", node.flat: "directories"}
+    for place, cause in causes.items():
+        refuses(f"^INVALID_ARGUMENT .*{cause}.*{node.files}", app.temp_dir, place)
+    with app.temp_dir() as work:
+        refuses("^TARGET_OVERLAPS .*work.path / name", app.temp_file, work)
+        assert (contents(tmp_path), contents(node.flat), contents(work.path)) == ([copy, stranger], [], [])
 
 
-def test_i14_kept_link_into_a_temporary_thing_warns(run, folder):
-    with garbagetruck.temp_file() as other:
-        assert str(other) in run("temp_file", folder, "keep", shell=f"ln -sf {other} $T")["warnings"]
+def test_grant_decides_name_holder_and_default(app, node, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("sender"))
+    with app.temp_file() as file:
+        assert (file.path.parent, file.lease.resource) == (node.files / "in", f"uploads/{file.path.name}")
+        assert file.lease.holder.startswith("sender-temp@")
+    refuses(f"^PERMISSION_DENIED .*you may use: {node.files}/in\n", app.temp_file, node.files)
 
 
-@pytest.mark.parametrize("whose", ["own", "other", "worker"])
-def test_i1_only_a_root_that_the_cluster_knows_counts(run, node, folder, whose):  # noqa: F811
-    own = {ID_FILE: (node.files / ID_FILE).read_text()}
-    markers = {"own": own, "other": {ID_FILE: "0" * 32}, "worker": {HOST_FILE: "h-" + "0" * 16, HANDLER_FILE: "host"}}
-    with garbagetruck.temp_dir() as work:
-        (copy := work / "unpacked").mkdir()
-        for name, text in (markers[whose] | {"a": ""}).items():
-            (copy / name).write_text(text)
-            (node.files.parent / name).write_text(text)  # as any user can in /tmp
-        try:
-            said = run("use", copy / "a", "keep")
-            assert (said["lease"], said["reason"]) == (work.lease.resource, REFUSED)
-            assert run("temp_file", copy, "keep")["reason"] == "TARGET_OVERLAPS"
-            assert run("temp_file", folder, "keep_as", copy / "b")["reason"] == "TARGET_OVERLAPS"
-        finally:
-            for name in markers[whose]:
-                (node.files.parent / name).unlink()
+def test_session_that_was_closed_is_opened_again(app, admin):
+    (first := app.temp_file(ttl=600)).leave()
+    admin.sessions.close(first.lease.session_id)
+    with app.temp_file(ttl=600) as second:
+        assert second.lease.session_id != first.lease.session_id
 
 
-@as_root
-def test_root_leaves_a_file_its_owner(run, folder):
-    (public := folder / "public").mkdir()
-    public.chmod(0o1777)
-    for path in (replaced := folder / "replaced", source := folder / "source", public / "planted"):
-        path.touch(0o640)
-        shutil.chown(path, 61_001, 61_002)
-    run("temp_file", folder, "keep_as", replaced)
-    run("use", source, "keep_as", folder / "copy")
-    with garbagetruck.temp_file() as secret:
-        secret.keep_as(public / "planted", mode=0o600)
-    assert {(each.stat().st_uid, each.stat().st_gid) for each in (replaced, folder / "copy")} == {(61_001, 61_002)}
-    assert (replaced.stat().st_mode & 0o777, (public / "planted").stat().st_uid) == (0o640, 0)
+def test_names_in_a_bucket(app, admin, folder):
+    with app.temp_file("s3://media/tmp/", suffix=".jpg") as upload, app.take_over(upload.hand_over("1m")) as got:
+        assert re.fullmatch(r"tmp/gt0\w{13}\.jpg", key := got.get("key"))
+        assert (str(got), got.get("bucket")) == (f"s3://media/{key}", "media")
+        assert admin.resources.get(got.lease.resource).cleanup.parameters["key"] == key
+        refuses("use its `bucket` and `key`", upload.get, "path")
+        refuses("^INVALID_ARGUMENT .*a bucket cannot rename", upload.keep_as, folder / "new")
+    with app.temp_dir("s3://media/tmp") as work, app.use(f"{work}a") as part:
+        assert (prefix := work.get("key")).endswith("/")
+        assert admin.resources.get(part.lease.resource).cleanup.parameters["prefix"] == prefix
+    refuses("s3://media/tmp/", app.temp_file, "s3://media/other/")
 
 
-def test_i17_keep_that_may_not_be_recorded_warns_unless_there_is_a_lease(run, folder, monkeypatch):
+# -- Use and keep ------------------------------------------------------------------------------------------------------
+
+
+def test_untracked_thing_needs_no_lease(app, folder, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     (path := folder / "permanent").touch()
+    (like_a_ticket := tmp_path / "gtt_report").touch()
+    for given, found in ((path, path), (path.as_uri(), path), (like_a_ticket.name, like_a_ticket)):
+        with app.use(given) as file:
+            assert (file.lease, file.path) == (None, found)
+
+
+def test_i17_keep_that_may_not_be_recorded_warns_unless_there_is_a_lease(app, admin, folder, monkeypatch):
+    for path in (untracked := folder / "untracked", leased := folder / "leased"):
+        path.touch()
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("receiver"))
-    said = run("use", path, "keep")
-    assert (said["reason"], "no keep is recorded" in said["warnings"]) == ("", True)
-    acquire = f"{Path(sys.executable).with_name('garbagetruck')} lease acquire {path} --cleanup file:path={path}"
-    lease = f"GARBAGETRUCK_TOKEN={token('app')} {acquire} --ttl 10m >&2"
-    assert run("use", path, "keep", shell=lease)["reason"] == "PERMISSION_DENIED"
+    with app.use(untracked) as file:
+        file.keep()
+        assert (standing(admin, untracked), "no keep is recorded" in str(app.warnings)) == ("untracked", True)
+    with admin.use(untracked) as theirs:
+        theirs.keep()
+    with app.use(untracked) as file:
+        file.keep()
+    with app.use(leased) as file:
+        admin.acquire(str(leased), ttl=600, cleanup=garbagetruck.Cleanup("file", path=leased))
+        refuses("^PERMISSION_DENIED", file.keep)
 
 
-@as_root
-def test_i17_keep_on_a_volume_warns_unless_it_may_be_leased(run, admin, tmp_path):  # noqa: F811
-    for each in ("volume", "data"):
-        (tmp_path / "host" / each).mkdir(parents=True)
-    (tmp_path / "host/volume" / tmp_path.name).touch()
-    mounts = f'mount --bind {tmp_path}/host/volume {tmp_path}; exec "$@"'
-    under = ("unshare", "--mount", "--propagation", "private", "sh", "-ec", mounts, "-")
-    said = run("use", tmp_path / tmp_path.name, "keep", under=under)
-    assert (said["reason"], "no keep is recorded" in said["warnings"]) == ("", True)
-    admin.acquire(tmp_path.name, ttl=600, cleanup=garbagetruck.Cleanup("file", path=f"volume/{tmp_path.name}"))
-    assert run("use", tmp_path / tmp_path.name, "keep", under=under)["reason"] == REFUSED
+def test_i15_lost_thing_is_neither_used_nor_kept_nor_handed_over(app, admin):
+    """No heartbeat has told of the loss yet. Python then asks the cluster; Node.js passes on the refusal."""
+    work = app.temp_dir(ttl=600)
+    admin.resources.forget(str(work), force=True, reason="as if it had been cleaned")
+    (work / "log").write_text("tail")
+    for each in (work, work / "log"):
+        refuses("^lost .*is lost", app.use, each)
+    refuses("^lost" if app.is_python else "^GONE", work.hand_over, "1h")
+    refuses("^lost", work.keep)
+    refuses("^lost", work.leave)
+
+
+# -- Tickets -----------------------------------------------------------------------------------------------------------
+
+
+def test_tickets_pass_between_languages_and_grants(app, node, admin, monkeypatch):
+    with node.client("sender") as sender, sender.temp_file() as file:
+        first, second = file.hand_over("7d"), file.hand_over("7d")
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("receiver"))
+    refuses("^PERMISSION_DENIED", app.use, file)
+    app.use(first).leave()
+    for warnings in (0, 1):  # while the other ticket holds the file, the first can be delivered again
+        with app.take_over(f"{first}\n") as got:
+            assert (got.path, str(app.warnings).count("was used before")) == (file.path, warnings)
+        assert holders(admin, file.lease.resource) == [TICKETS]
+    with app.take_over(second) as got:
+        third = got.hand_over("1h30m")
+    assert [each.ttl for each in admin.list_leases(resource=file.lease.resource)] == [90 * 60]
+    with garbagetruck.take_over(third):
+        pass
+    goes(file)
+    refuses("^GONE", app.take_over, first)
+
+
+def test_i1_take_over_says_that_it_spares_the_ticket_of_unfinished_work(app, admin):
+    ticket, path = sent()
+    with app.take_over(ticket) as file:
+        refuses("at most 30d", file.hand_over, "31d")
+    assert (holders(admin, path), "stays open" in str(app.warnings)) == ([TICKETS], True)
+
+
+def test_thing_goes_when_its_ticket_expires(app, admin):
+    ticket, path = sent(ttl="200ms")
+    until(lambda: admin.resources.get(str(path)).state == "cleaned")
+    refuses("^GONE .*had expired", app.take_over, ticket)
+
+
+def test_i17_damaged_ticket_is_named_and_never_shown(app, admin):
+    ticket, path = sent()
+    for text in (ticket[:-9], ticket[4:], path, "gtt_ä", "gtt_", None):
+        refuses("^INVALID_ARGUMENT ticket: ", app.take_over, text)
+    for at in (5, 20, len(ticket) // 2, len(ticket) - 1):
+        refuses("^INVALID_ARGUMENT", app.take_over, ticket[:at] + "AB"[ticket[at] == "A"] + ticket[at + 1 :])
+    for text in (f'"{ticket}"', f"b'{ticket}'", f"ticket={ticket}", f'{{"a/b": "{ticket}"}}', ticket[:30]):
+        for call, field in ((app.use, "ticket"), (app.take_over, "ticket"), (app.temp_file, "")):
+            assert ticket[:12] not in refuses(f"^INVALID_ARGUMENT {field}", call, text)
+    for call in (app.use, app.take_over, app.temp_file):
+        assert ticket[:12] not in refuses("^INVALID_ARGUMENT", call, {"ticket": ticket})
+    assert ticket[:12] not in refuses(rf"{ticket[:8]}\[hidden]", app.use, f"/no/{ticket}")
+    assert holders(admin, path) == [TICKETS]

@@ -1,14 +1,16 @@
-"""`temp_dir`, `temp_file`, `use` and `take_over` against a real node that enforces grants."""
+"""`temp_dir`, `temp_file`, `use` and `take_over` of Python, against a real node that enforces grants.
+
+What both clients have to do is in tests/end_to_end: test_table.py and test_both_*.py.
+"""
 
 import asyncio
-import itertools
 import os
 import pickle
 import re
 import shutil
-import signal
-import stat
-from pathlib import Path
+import subprocess
+import sys
+import textwrap
 
 import pytest
 
@@ -20,91 +22,37 @@ from garbagetruck.client import Limits
 from garbagetruck.client.shared import SHARED
 from garbagetruck.client.temporary.leasing import Leasing
 from tests.architecture.checkout import ROOT
-from tests.integration.temporary.support import contents, goes, holders, python, standing
+from tests.integration.temporary.support import TICKETS, contents, goes, holders, node_of, sent, standing
 from tests.support.waiting import until
 
-TICKETS = "garbagetruck/ticket"
+
+def refused(block, error, match=None):
+    with pytest.raises(error, match=match), block:
+        pytest.fail("the block ran")
+
+
+def printed_by(source):
+    return subprocess.check_output([sys.executable, "-c", textwrap.dedent(source)], text=True)
 
 
 # -- New things --------------------------------------------------------------------------------------------------------
-
-
-def test_folder_is_private_and_goes(node):
-    with temp_dir(prefix="a-", suffix=".d") as work:
-        assert (work.path.parent, work.path.name[:2], work.path.suffix) == (node.files, "a-", ".d")
-        assert stat.S_IMODE(work.path.stat().st_mode) == 0o700
-        assert str(work) == os.fspath(work) == work.lease.resource
-        (work.path / "x").write_text("x")
-    goes(work)
-
-
-def test_folder_goes_after_kill():
-    source = "import garbagetruck, time\nwith garbagetruck.temp_dir(ttl=1) as w: print(w, flush=True); time.sleep(99)"
-    with python(source) as program:
-        path = Path(program.stdout.readline().strip())
-        assert path.is_dir()
-        program.send_signal(signal.SIGKILL)
-    goes(path)
-
-
-def test_mode_holds_whatever_the_umask():
-    with temp_file() as private, temp_file(mode=0o666) as shared:
-        assert [stat.S_IMODE(each.path.stat().st_mode) for each in (private, shared)] == [0o600, 0o666]
-
-
-def test_missing_dir_is_made_like_its_parent(node, monkeypatch):
-    (node.files / "shared").mkdir()
-    (node.files / "shared").chmod(0o2770)
-    monkeypatch.setenv("GARBAGETRUCK_DIR", str(node.files / "shared/a/b"))
-    with temp_file() as file:
-        assert file.path.parent == node.files / "shared/a/b"
-        assert stat.S_IMODE(file.path.parent.stat().st_mode) == 0o2770
-
-
-def test_link_to_a_root_leads_there(node, tmp_path, monkeypatch):
-    (tmp_path / "link").symlink_to(node.files)
-    monkeypatch.chdir(tmp_path)
-    with temp_file("link") as file, use(f"link/{file.path.name}") as same:
-        assert same.path == file.path == node.files / file.path.name
-    goes(file)
 
 
 def test_block_costs_two_calls(node, monkeypatch):
     with node.client("app") as truck:
         with truck.temp_file(ttl=600):
             pass
-        connection, sent = truck.wrapped.leasing.caller.connection, []
+        connection, names = truck.wrapped.leasing.caller.connection, []
         call = connection.call
 
         def counted(select, request, **options):
-            sent.append(request.DESCRIPTOR.name)
+            names.append(request.DESCRIPTOR.name)
             return call(select, request, **options)
 
         monkeypatch.setattr(connection, "call", counted)
         with truck.temp_file(ttl=600):
             pass
-        assert sent == ["AcquireRequest", "ReleaseRequest"]
-
-
-def test_refusals_list_the_choices_and_write_nothing(node, tmp_path):
-    copy = tmp_path / "copy"
-    copy.mkdir()
-    shutil.copy(node.files / ".garbagetruck-fence-id", copy)
-    stranger = tmp_path / "stranger"
-    stranger.mkdir()
-    (stranger / ".garbagetruck-fence-id").write_text("0" * 32)
-    causes = {
-        tmp_path: "no root",
-        copy: "a copy",
-        stranger: "another cluster",
-        node.flat: "directories",
-        "s3://b/": "no root",
-    }
-    for folder, cause in causes.items():
-        with pytest.raises(InvalidArgument, match=f"{cause}.*{node.files}"), temp_dir(folder):
-            pytest.fail("the block ran")
-    assert contents(tmp_path) == [copy, stranger]
-    assert not contents(node.flat)
+        assert names == ["AcquireRequest", "ReleaseRequest"]
 
 
 def test_i16_root_that_is_replaced_is_refused(node):
@@ -113,49 +61,42 @@ def test_i16_root_that_is_replaced_is_refused(node):
     node.flat.rename(away := node.flat.with_name("away"))
     try:
         node.flat.mkdir()
-        with pytest.raises(InvalidArgument, match="another folder"), temp_file(node.flat):
-            pytest.fail("the block ran")
-        with pytest.raises(InvalidArgument, match="another folder"), use(node.flat / "x"):
-            pytest.fail("the block ran")
+        refused(temp_file(node.flat), InvalidArgument, "another folder")
+        refused(use(node.flat / "x"), InvalidArgument, "another folder")
     finally:
         node.flat.rmdir()
         away.rename(node.flat)
 
 
-def test_place_within_leased_folder_is_refused():
-    with temp_dir() as work:
-        with pytest.raises(garbagetruck.TargetOverlaps, match=r"work.path / name"), temp_file(work):
-            pytest.fail("the block ran")
-        assert not contents(work.path)
+def test_bad_argument_is_named(node):
+    with pytest.raises(InvalidArgument, match=r"^suffix: "):
+        temp_file(suffix="\n")
+    refused(temp_file(ttl="soon"), InvalidArgument, "^ttl: ")
+    with node.client("sender") as truck, pytest.raises(InvalidArgument, match=f"you may use: {node.files}/in$"):
+        truck.acquire("uploads/a", ttl=1, cleanup=Cleanup("file", path="/elsewhere"))
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [{"prefix": "../"}, {"suffix": "/x"}, {"suffix": "\n"}, {"mode": "w"}, {"dir": "gs://b/"}, {"ttl": "soon"}],
-)
-def test_bad_argument_is_named(arguments):
-    with pytest.raises(InvalidArgument, match=f"^{next(iter(arguments))}: "), temp_file(**arguments):
-        pytest.fail("the block ran")
-
-
-def test_grant_decides_name_holder_and_default(node):
-    with node.client("sender") as truck:
-        with truck.temp_file() as file:
-            assert file.path.parent == node.files / "in"
-            assert file.lease.resource == f"uploads/{file.path.name}"
-            assert file.lease.holder.startswith("sender-temp@")
-        with pytest.raises(PermissionDenied, match=f"you may use: {node.files}/in$"), truck.temp_file(node.files):
-            pytest.fail("the block ran")
-        with pytest.raises(InvalidArgument, match=f"you may use: {node.files}/in$"):
-            truck.acquire("uploads/a", ttl=1, cleanup=Cleanup("file", path="/elsewhere"))
-
-
-def test_session_that_was_closed_is_opened_again(admin):
-    with temp_file(ttl=600) as first:
-        pass
-    admin.sessions.close(first.lease.session_id)
-    with temp_file(ttl=600) as second:
-        assert second.lease.session_id != first.lease.session_id
+def test_i16_new_things_follow_a_root_that_was_copied(tmp_path, monkeypatch):
+    (old := tmp_path / "old/root").mkdir(parents=True)
+    new, handlers = tmp_path / "new/root", f'[handlers.work]\nkind = "file"\nroots = ["{old}"]\ndefault_root = true\n'
+    with node_of(tmp_path, monkeypatch, handlers) as truck:
+        for folder in (None, old):
+            with temp_file(folder) as file:
+                assert file.path.parent == old
+            goes(file)
+        until(lambda: not truck.cleanups.accept_stores("work")[0].changed)
+    shutil.copytree(old, new)
+    for each in tmp_path.rglob("*.toml"):
+        each.write_text(each.read_text().replace(str(old), str(new)))
+    with node_of(tmp_path, monkeypatch, is_new=False) as truck:
+        with temp_file() as early:
+            truck.cleanups.accept_stores("work")
+        with temp_file() as file:
+            assert early.path.parent == file.path.parent == new
+        refused(temp_file(old), InvalidArgument, "only a copy")
+        until(lambda: not contents(new))
+        SHARED.close_idle()
+    assert not contents(old)
 
 
 @pytest.mark.long
@@ -166,25 +107,6 @@ def test_many_ttls_leave_few_sessions(admin):
     assert len(list(admin.sessions.list(holder=file.lease.holder))) <= 5
     SHARED.close_idle()
     assert not [each for each in admin.sessions.list(holder=file.lease.holder) if each.ttl_ms >= 100_000]
-
-
-# -- Keeping -----------------------------------------------------------------------------------------------------------
-
-
-def test_lost_lease_is_neither_kept_nor_handed_over(admin):
-    with pytest.raises(garbagetruck.LeaseLost), temp_file() as file:  # noqa: PT012
-        admin.resources.forget(str(file), force=True, reason="test")
-        with pytest.raises(garbagetruck.LeaseLost):
-            file.hand_over("1h")
-        with pytest.raises(garbagetruck.LeaseLost):
-            file.keep()
-
-
-def test_keep_after_the_block_is_refused():
-    with temp_file() as file:
-        pass
-    with pytest.raises(RuntimeError, match="within the `with` block"):
-        file.keep()
 
 
 # -- Use ---------------------------------------------------------------------------------------------------------------
@@ -200,26 +122,25 @@ def test_i1_use_holds_the_folder_above(node, admin):
         assert holders(admin, "any name") == [file.lease.holder]
     goes(node.files / "by-name")
     until(lambda: admin.resources.get("any name").state == "cleaned")
-    with pytest.raises(Gone), use(path):
-        pytest.fail("the block ran")
+    refused(use(path), Gone)
 
 
-def test_untracked_thing_needs_no_lease(node, tmp_path):
-    for path in (node.files / "permanent", tmp_path / "outside"):
-        path.touch()
-        with use(path) as file, use(path.as_uri()) as same:
-            assert (file.lease, file.path, same.path) == (None, path, path)
+def test_i1_use_holds_both_ends_of_a_link(admin):
+    with temp_dir() as work, temp_file() as file:
+        (work / "input").symlink_to(file)
+        with use(work / "input") as used:
+            assert [len(holders(admin, str(each))) for each in (work, file)] == [2, 2]
+            used.keep()
+    goes(work)
+    assert standing(admin, file) == "kept"
 
 
 def test_use_refuses_what_it_cannot_protect(node, tmp_path):
     with node.client(namespace="other") as other, other.temp_file(node.files / "mixed") as theirs:
-        with pytest.raises(garbagetruck.TargetInUse), use(theirs):
-            pytest.fail("the block ran")
-        with pytest.raises(garbagetruck.TargetOverlaps), use(theirs.path.parent):
-            pytest.fail("the block ran")
+        refused(use(theirs), garbagetruck.TargetInUse)
+        refused(use(theirs.path.parent), garbagetruck.TargetOverlaps)
         (mounted := tmp_path / theirs.path.name).touch()  # as if only its folder were mounted here
-        with pytest.raises(InvalidArgument, match="no root above it"), use(mounted):
-            pytest.fail("the block ran")
+        refused(use(mounted), InvalidArgument, "no root above it")
 
 
 def test_use_needs_only_the_right_to_lease(node, admin):
@@ -228,65 +149,23 @@ def test_use_needs_only_the_right_to_lease(node, admin):
     with node.client("receiver") as receiver, temp_file() as foreign:
         with receiver.use(node.files / "thumbnail") as file:
             assert file.lease.resource == "thumbnails/1"
-        with pytest.raises(PermissionDenied), receiver.use(foreign):
-            pytest.fail("the block ran")
+        refused(receiver.use(foreign), PermissionDenied)
 
 
 # -- Tickets -----------------------------------------------------------------------------------------------------------
 
 
-def test_ticket_passes_between_grants(node, admin):
-    with node.client("sender") as sender, sender.temp_file() as sent:
-        first, second = sent.hand_over("7d"), sent.hand_over("7d")
-    name = sent.lease.resource
-    with node.client("receiver") as receiver:
-        with pytest.raises(ZeroDivisionError), receiver.take_over(first):
-            raise ZeroDivisionError
-        assert holders(admin, name) == [TICKETS] * 2
-        for _ in range(2):  # while the other ticket holds the file, the first can be delivered again
-            with receiver.take_over(f"{first}\n".encode()) as got:
-                assert got.path == sent.path
-            assert holders(admin, name) == [TICKETS]
-        with receiver.take_over(second) as got:
-            third = got.hand_over("1h")
-        with receiver.take_over(third):
-            pass
-        goes(sent)
-        with pytest.raises(Gone), receiver.take_over(first):
-            pytest.fail("the block ran")
-
-
-def test_thing_goes_when_its_ticket_expires(admin):
-    with temp_file() as file:
-        ticket = file.hand_over("200ms")
-    until(lambda: admin.resources.get(str(file)).state == "cleaned")
-    with pytest.raises(Gone, match="had expired"), take_over(ticket):
-        pytest.fail("the block ran")
-
-
 def test_i12_ticket_of_a_refused_receiver_leaves_a_hold(node, admin):
-    with temp_file() as file:
-        ticket = file.hand_over("2s")
-    with node.client("unknown") as receiver, pytest.raises(garbagetruck.Unauthenticated), receiver.take_over(ticket):
-        pytest.fail("the block ran")
-    until(lambda: admin.resources.get(str(file)).holds)
-    assert file.path.exists()
-
-
-def test_use_leaves_its_ticket_open(admin, caplog):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-        with use(ticket) as read:
-            assert read.path == file.path
-        assert TICKETS in holders(admin, str(file))
-        for warnings in (0, 1):
-            with take_over(ticket):
-                assert caplog.text.count("was used before") == warnings
+    ticket, path = sent(ttl="2s")
+    with node.client("unknown") as receiver:
+        refused(receiver.take_over(ticket), garbagetruck.Unauthenticated)
+    until(lambda: admin.resources.get(str(path)).holds)
+    assert path.exists()
 
 
 def test_habits_of_tempfile_get_advice():
     with temp_dir() as work:
-        assert work / "a" == work.path / "a"
+        assert (work / "a", os.fspath(work)) == (work.path / "a", str(work))
         with pytest.raises(AttributeError, match="use its `path`"):
             work.write(b"")
         with pytest.raises(TypeError, match="hand_over"):
@@ -294,36 +173,23 @@ def test_habits_of_tempfile_get_advice():
 
 
 def test_ticket_is_not_for_a_later_generation(node, admin):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-    with take_over(ticket):
+    ticket, path = sent()
+    with take_over(f"{ticket}\n".encode()):  # as a queue delivers it
         pass
-    until(lambda: admin.resources.get(str(file)).state == "cleaned")
-    admin.acquire(str(file), ttl=600, cleanup=Cleanup("file", path=file))
-    file.path.touch()
+    until(lambda: admin.resources.get(str(path)).state == "cleaned")
+    admin.acquire(str(path), ttl=600, cleanup=Cleanup("file", path=path))
+    path.touch()
     with node.client("receiver") as receiver:
-        with pytest.raises(Gone), receiver.take_over(ticket):
-            pytest.fail("the block ran")
-        asked = garbagetruck.LeaseRequest(resource=str(file), holder="receiver", ttl=1, ticket=ticket)
+        refused(receiver.take_over(ticket), Gone)
+        asked = garbagetruck.LeaseRequest(resource=str(path), holder="receiver", ttl=1, ticket=ticket)
         assert isinstance(receiver.acquire_many([asked])[0], Gone)
 
 
-def test_wrong_ticket_only_fails(node, admin):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-    for text in (ticket[:-9], ticket[4:], str(file), "gtt_ä", None):
-        with pytest.raises(InvalidArgument, match=r"^ticket: "), take_over(text):
-            pytest.fail("the block ran")
-    with (
-        node.client(namespace="other") as other,
-        pytest.raises(InvalidArgument, match="namespace"),
-        other.take_over(ticket),
-    ):
-        pytest.fail("the block ran")
-    for at in (5, 20, len(ticket) // 2, len(ticket) - 1):
-        with pytest.raises(InvalidArgument), take_over(ticket[:at] + "AB"[ticket[at] == "A"] + ticket[at + 1 :]):
-            pytest.fail("the block ran")
-    assert holders(admin, str(file)) == [TICKETS]
+def test_ticket_of_another_namespace_is_refused(node, admin):
+    ticket, path = sent()
+    with node.client(namespace="other") as other:
+        refused(other.take_over(ticket), InvalidArgument, "namespace")
+    assert holders(admin, path) == [TICKETS]
 
 
 def test_nobody_names_a_foreign_permanent_file(node):
@@ -333,11 +199,7 @@ def test_nobody_names_a_foreign_permanent_file(node):
 
 
 def test_holder_of_tickets_is_reserved(node, admin):
-    with temp_file() as file:
-        file.hand_over("1h")
-        with pytest.raises(InvalidArgument, match="at most 30d"):
-            file.hand_over("31d")
-    (lease,) = admin.list_leases(resource=str(file))
+    (lease,) = admin.list_leases(resource=str(sent()[1]))
     for call in (admin.release_holder, admin.renew_holder, lambda holder: admin.acquire("a", holder=holder, ttl=1)):
         with pytest.raises(InvalidArgument, match=r"^holder: "):
             call(TICKETS)
@@ -379,18 +241,15 @@ def test_child_connects_only_outside_of_blocks():
             print(work.path.exists() and not work.lease.lost.is_set(), flush=True)
         fork()
     """
-    with python(source) as program:
-        first, outside, within, parent, later = program.stdout.read().splitlines()
-    assert (first, outside, parent, later, program.returncode) == (*["True"] * 4, 0)
+    first, outside, within, parent, later = printed_by(source).splitlines()
+    assert [first, outside, parent, later] == ["True"] * 4
     assert "below its parent's block" in within
 
 
 @pytest.mark.long
 def test_programs_of_the_manual_run():
     source = "".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/temporary.md").read_text(), re.DOTALL))
-    with python(source) as program:
-        assert program.stdout.read().startswith("b'picture'")
-    assert program.returncode == 0
+    assert printed_by(source).startswith("b'picture'")
 
 
 # -- Know, or refuse ---------------------------------------------------------------------------------------------------
@@ -419,18 +278,6 @@ def test_i14_keep_reaches_an_owner_that_came_later(node, admin):
     assert standing(admin, path) == "kept"
 
 
-def test_keep_without_a_lease_needs_the_right_to_clean(node, admin):
-    (path := node.files / "not-theirs").touch()
-    with node.client("receiver") as receiver:
-        with receiver.use(path) as file:
-            file.keep()
-        assert standing(admin, path) == "untracked"
-        with use(path) as file:
-            file.keep()
-        with receiver.use(path) as file:
-            file.keep()
-
-
 def test_second_keep_adds_no_name(node, admin):
     with node.client("sender") as sender, sender.temp_file() as file:
         file.keep()
@@ -451,67 +298,40 @@ def test_i17_ticket_outlasts_a_lease_around_its_kept_file(node, admin):
 
 
 def test_i17_ticket_of_a_forgotten_thing_opens_while_it_exists(admin):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-    admin.resources.forget(str(file), force=True, reason="test")
+    ticket, path = sent()
+    admin.resources.forget(str(path), force=True, reason="test")
     with use(ticket) as got:
         got.path.unlink()
-    with pytest.raises(Gone), use(ticket):
-        pytest.fail("the block ran")
+    refused(use(ticket), Gone)
 
 
-@pytest.mark.parametrize(
-    "spoil", ['"{}"'.format, "b'{}'".format, "ticket={}".format, '{{"a/b": "{}"}}'.format, lambda text: text[:30]]
-)
-def test_i17_spoilt_ticket_is_not_gone_and_not_printed(spoil):
-    with temp_file() as file:
-        ticket = file.hand_over("1h")
-        for call, text in itertools.product((use, take_over, temp_file), (spoil(ticket), {"ticket": ticket})):
-            with pytest.raises(InvalidArgument) as raised, call(text):
-                pytest.fail("the block ran")
-            assert ticket[:25] not in f"{raised.value} {raised.value.violations} {raised.value.metadata}"
+async def test_i15_cancelled_hand_over_leaves_no_ticket(admin, monkeypatch):
+    hand_over, failures = Leasing.hand_over, [asyncio.CancelledError()]
 
-
-def test_file_may_be_named_like_a_ticket(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "gtt_report").touch()
-    with use("gtt_report") as file:
-        assert file.path == tmp_path / "gtt_report"
-
-
-def test_i17_only_a_missing_name_is_gone(node):
-    (node.files / "loop").symlink_to("loop")
-    with pytest.raises(OSError, match="symbolic links"), use(node.files / "loop"):
-        pytest.fail("the block ran")
-
-
-def test_affixes_may_be_none_and_a_decimal_mode_is_refused():
-    with temp_file(prefix=None, suffix=None, mode=0o1660) as file:
-        assert len(file.path.name) == 16
-    for mode in (600, 644, 777, 1777, 2770):
-        with pytest.raises(InvalidArgument, match=f"write 0o{mode}"):
-            temp_file(mode=mode)
-
-
-@pytest.mark.parametrize("failure", [garbagetruck.OutcomeUnknown("lost"), asyncio.CancelledError()], ids=repr)
-async def test_i15_ticket_that_nobody_got_is_ended(admin, monkeypatch, failure):
-    hand_over, failures = Leasing.hand_over, [failure]
-
-    async def losing(*arguments):
+    async def cancelled(*arguments):
         ticket = await hand_over(*arguments)
         if failures:
             raise failures.pop()
         return ticket
 
-    monkeypatch.setattr(Leasing, "hand_over", losing)
+    monkeypatch.setattr(Leasing, "hand_over", cancelled)
     async with temp_file(ttl=600) as file:
-        with pytest.raises(type(failure)):
+        with pytest.raises(asyncio.CancelledError):
             await file.hand_over("7d")
-        ticket = await file.hand_over("7d")
-    assert holders(admin, str(file)) == [TICKETS]
-    with take_over(ticket):
-        pass
-    goes(file)
+    assert holders(admin, file) == []
+
+
+async def test_i14_keep_is_recorded_before_the_ticket_beside_it_ends(admin, monkeypatch):
+    (ticket, path), end_ticket, was_kept = sent(), Leasing.end_ticket, []
+
+    async def looking(*arguments):
+        was_kept.append((await asyncio.to_thread(admin.resources.explain, str(path))).kept)
+        await end_ticket(*arguments)
+
+    monkeypatch.setattr(Leasing, "end_ticket", looking)
+    async with use(ticket) as file:
+        await asyncio.gather(file.end_ticket(), file.keep())
+    assert was_kept == [True]
 
 
 def test_i18_block_locks_its_thing(node):
