@@ -117,6 +117,15 @@ async def wire(driver, closed):
         await way.close()
 
 
+@pytest.fixture
+async def node(driver):
+    """A scripted node, to which the driver is connected."""
+    async with nodes(1) as (scripted,):
+        await driver("connect", scripted.address, **PATIENT)
+        yield scripted
+        await driver("disconnect")
+
+
 def names(count):
     return [uuid.uuid4().hex for _ in range(count)]
 
@@ -245,15 +254,12 @@ async def test_node_certificate_must_match_ca_and_host(driver, closed):
                 await driver("open", HOUR_MS)
 
 
-async def test_i11_refused_retry_leaves_outcome_unknown(driver):
-    async with nodes(1) as (node,):
-        await driver("connect", node.address, **PATIENT)
-        for code, reason in (("RESOURCE_EXHAUSTED", "MEMORY_LOW"), ("INVALID_ARGUMENT", "UNKNOWN_HANDLER")):
-            node.answer("Acquire", unavailable("OUTCOME_UNKNOWN"), refusal(grpc.StatusCode[code], reason))
-            for kind in ("outcome-unknown", "refused"):
-                with pytest.raises(Failed, match=rf"^{kind} .*{reason}"):
-                    await driver("acquire", "a", ttlMs=HOUR_MS)
-        await driver("disconnect")
+async def test_i11_refused_retry_leaves_outcome_unknown(driver, node):
+    for code, reason in (("RESOURCE_EXHAUSTED", "MEMORY_LOW"), ("INVALID_ARGUMENT", "UNKNOWN_HANDLER")):
+        node.answer("Acquire", unavailable("OUTCOME_UNKNOWN"), refusal(grpc.StatusCode[code], reason))
+        for kind in ("outcome-unknown", "refused"):
+            with pytest.raises(Failed, match=rf"^{kind} .*{reason}"):
+                await driver("acquire", "a", ttlMs=HOUR_MS)
 
 
 @pytest.mark.long
@@ -268,26 +274,23 @@ async def test_replaced_certificate_is_reloaded(driver, closed, tmp_path):
     assert (await driver("acquire", "a", ttlMs=HOUR_MS))["holder"].startswith("tester-")
 
 
-async def test_i9_session_reacquires_leases_after_restore(driver):
+async def test_i9_session_reacquires_leases_after_restore(driver, node):
     """A scripted node, because a real restore cannot be told what to lose."""
     cluster = Cluster(ttl_ms=HOUR_MS)
-    async with nodes(1) as (node,):
-        cluster.serve(node)
-        await driver("connect", node.address, **PATIENT)
-        await driver("open", HOUR_MS)
-        before = await driver("acquire", "held", cleanup={"handler": "file", "path": "held"}, unkeep=True)
-        for name in ("cleaned", "released"):
-            await driver("acquire", name)
-        cluster.restore()
-        cluster.cleaned.add("cleaned")
-        await driver("release", "released")
-        assert (list(cluster.leases.values()), cluster.released) == (["held"], ["released"])
-        assert [each.cleanup.handler for each in cluster.acquired if each.resource == "held"] == ["file", "file"]
-        sent = [*node.requests("Acquire"), *(item for each in node.requests("BatchAcquire") for item in each.items)]
-        assert [each.unkeep for each in sent if each.resource == "held"] == [True, False]
-        assert (await driver("show", "held"))["fencingToken"] > before["fencingToken"]
-        assert "was cleaned" in await driver("loss", "cleaned")
-        await driver("disconnect")
+    cluster.serve(node)
+    await driver("open", HOUR_MS)
+    before = await driver("acquire", "held", cleanup={"handler": "file", "path": "held"}, unkeep=True)
+    for name in ("cleaned", "released"):
+        await driver("acquire", name)
+    cluster.restore()
+    cluster.cleaned.add("cleaned")
+    await driver("release", "released")
+    assert (list(cluster.leases.values()), cluster.released) == (["held"], ["released"])
+    assert [each.cleanup.handler for each in cluster.acquired if each.resource == "held"] == ["file", "file"]
+    sent = [*node.requests("Acquire"), *(item for each in node.requests("BatchAcquire") for item in each.items)]
+    assert [each.unkeep for each in sent if each.resource == "held"] == [True, False]
+    assert (await driver("show", "held"))["fencingToken"] > before["fencingToken"]
+    assert "was cleaned" in await driver("loss", "cleaned")
 
 
 @pytest.mark.long
@@ -540,27 +543,24 @@ async def test_i15_operator_close_is_final_despite_resume(client, closed):
 
 
 @pytest.mark.long
-async def test_i15_resume_releases_wrong_generation(driver):
+async def test_i15_resume_releases_wrong_generation(driver, node):
     cluster = Cluster(ttl_ms=1_000)
-    async with nodes(1) as (node,):
-        cluster.serve(node)
-        as_a_restorable_cluster = node.script["Acquire"]
-        node.answer("Acquire", acquired(id="first", resource="a", session_id="session-1", generation=5))
-        await driver("connect", node.address, **PATIENT)
-        await driver("open", 1_000, resume=True)
-        await driver("acquire", "a", cleanup={"handler": "file", "path": "a"}, unkeep=True)
-        node.answer("Acquire", *as_a_restorable_cluster)
-        ended = grpc.StatusCode.FAILED_PRECONDITION
-        over = refusal(ended, "LEASE_ENDED", metadata={"end_reason": "session_expired"})
-        node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": over}]))
-        expired = refusal(ended, "SESSION_ENDED", metadata={"end_reason": "expired", **cluster.of_incarnation()})
-        node.answer("RenewSession", expired, *node.script["RenewSession"])
-        await driver("loss", "a")
-        await eventually(lambda: cluster.released == ["a"])
-        (back,) = [*node.requests("Acquire")[1:], *(it for each in node.requests("BatchAcquire") for it in each.items)]
-        assert (back.generation, back.existing, back.unkeep, back.HasField("cleanup")) == (5, True, False, False)
-        assert not (await driver("show", "session"))["lost"]
-        await driver("disconnect")
+    cluster.serve(node)
+    as_a_restorable_cluster = node.script["Acquire"]
+    node.answer("Acquire", acquired(id="first", resource="a", session_id="session-1", generation=5))
+    await driver("open", 1_000, resume=True)
+    await driver("acquire", "a", cleanup={"handler": "file", "path": "a"}, unkeep=True)
+    node.answer("Acquire", *as_a_restorable_cluster)
+    ended = grpc.StatusCode.FAILED_PRECONDITION
+    over = refusal(ended, "LEASE_ENDED", metadata={"end_reason": "session_expired"})
+    node.answer("BatchRenew", lease_pb2.BatchRenewResponse(remaining_ms=[0], errors=[{"status": over}]))
+    expired = refusal(ended, "SESSION_ENDED", metadata={"end_reason": "expired", **cluster.of_incarnation()})
+    node.answer("RenewSession", expired, *node.script["RenewSession"])
+    await driver("loss", "a")
+    await eventually(lambda: cluster.released == ["a"])
+    (back,) = [*node.requests("Acquire")[1:], *(it for each in node.requests("BatchAcquire") for it in each.items)]
+    assert (back.generation, back.existing, back.unkeep, back.HasField("cleanup")) == (5, True, False, False)
+    assert not (await driver("show", "session"))["lost"]
 
 
 async def test_i15_unavailable_address_is_redialled(driver):
@@ -677,31 +677,25 @@ async def test_i1_call_by_id_updates_local_lease(client, closed):
 
 
 @pytest.mark.long
-async def test_i6_call_by_id_retries_with_same_request_id(driver):
-    async with nodes(1) as (node,):
-        await driver("connect", node.address, **PATIENT)
-        node.answer("Renew", unavailable("OUTCOME_UNKNOWN"), lease_pb2.RenewResponse(remaining_ms=HOUR_MS))
-        node.answer("Release", unavailable("OUTCOME_UNKNOWN"), lease_pb2.ReleaseResponse())
-        await driver("renew_id", "lease-1")
-        await driver("release_id", "lease-1", keepResource=True)
-        for method in ("Renew", "Release"):
-            first, second = node.requests(method)
-            assert first.request_id
-            assert first == second
-        await driver("disconnect")
+async def test_i6_call_by_id_retries_with_same_request_id(driver, node):
+    node.answer("Renew", unavailable("OUTCOME_UNKNOWN"), lease_pb2.RenewResponse(remaining_ms=HOUR_MS))
+    node.answer("Release", unavailable("OUTCOME_UNKNOWN"), lease_pb2.ReleaseResponse())
+    await driver("renew_id", "lease-1")
+    await driver("release_id", "lease-1", keepResource=True)
+    for method in ("Renew", "Release"):
+        first, second = node.requests(method)
+        assert first.request_id
+        assert first == second
 
 
 @pytest.mark.long
-async def test_i1_unconfirmed_shorter_ttl_cuts_deadline(driver):
-    async with nodes(1) as (node,):
-        await driver("connect", node.address, **PATIENT)
-        node.answer("Acquire", acquired(remaining_ms=HOUR_MS))
-        node.answer("Renew", unavailable("OUTCOME_UNKNOWN", retry_after_ms=HOUR_MS), hang)
-        await driver("acquire", "a", ttlMs=HOUR_MS)
-        with pytest.raises(Failed, match=r"^outcome-unknown"):
-            await driver("renew_id", "lease-1", ttlMs=60_000, timeoutMs=500)
-        assert (await driver("show", "a"))["remainingMs"] < 60_000
-        await driver("disconnect")
+async def test_i1_unconfirmed_shorter_ttl_cuts_deadline(driver, node):
+    node.answer("Acquire", acquired(remaining_ms=HOUR_MS))
+    node.answer("Renew", unavailable("OUTCOME_UNKNOWN", retry_after_ms=HOUR_MS), hang)
+    await driver("acquire", "a", ttlMs=HOUR_MS)
+    with pytest.raises(Failed, match=r"^outcome-unknown"):
+        await driver("renew_id", "lease-1", ttlMs=60_000, timeoutMs=500)
+    assert (await driver("show", "a"))["remainingMs"] < 60_000
 
 
 # -- Reads -------------------------------------------------------------------------------------------------------------
@@ -842,45 +836,37 @@ async def test_watch_from_old_index_raises_events_lost(client, closed):
 
 
 @pytest.mark.long
-async def test_i9_a_watch_resumes_until_the_cluster_is_restored(driver):
+async def test_i9_a_watch_resumes_until_the_cluster_is_restored(driver, node):
     before, after = ({"cluster_id": "c", "incarnation": number} for number in (1, 2))
     broken = grpc.StatusCode.UNAVAILABLE
-    async with nodes(1) as (node,):
-        streams = responses((before, [7]), then=broken), responses((before, [8]), (after, [9]))
-        node.answer("Watch", *streams)
-        await driver("connect", node.address)
-        await driver("watch", fromIndex=7)
-        with pytest.raises(Failed, match=r"^refused EventsLost.*restored"):
-            await driver("watch_ended")
-        assert [each["index"] for each in await driver("seen")] == [7, 8]
-        await driver("disconnect")
+    streams = responses((before, [7]), then=broken), responses((before, [8]), (after, [9]))
+    node.answer("Watch", *streams)
+    await driver("watch", fromIndex=7)
+    with pytest.raises(Failed, match=r"^refused EventsLost.*restored"):
+        await driver("watch_ended")
+    assert [each["index"] for each in await driver("seen")] == [7, 8]
 
 
 @pytest.mark.long
-async def test_watch_leaves_leaderless_node(driver):
+async def test_watch_leaves_leaderless_node(driver, node):
     alone = {"node_id": "n1"}
-    async with nodes(1) as (node,):
-        node.answer("Watch", responses((alone, [1]), (alone, [2])), responses((alone, [3])))
-        await driver("connect", node.address)
-        await driver("watch")
-        await until_seen(driver, 3)
-        assert [each.from_index for each in node.requests("Watch")] == [0, 3]
-        await driver("disconnect")
+    node.answer("Watch", responses((alone, [1]), (alone, [2])), responses((alone, [3])))
+    await driver("watch")
+    await until_seen(driver, 3)
+    assert [each.from_index for each in node.requests("Watch")] == [0, 3]
 
 
 @pytest.mark.long
-async def test_watch_retries_silent_node_until_timeout(driver):
+async def test_watch_retries_silent_node_until_timeout(driver, node):
     async def silent(request, context):
         yield await hang(request, context)
 
-    async with nodes(1) as (node,):
-        node.answer("Watch", silent, responses(({}, [1])))
-        await driver("connect", node.address)
-        await driver("watch", patienceMs=2_000)
-        await until_seen(driver, 1)
-        await node.stop()
-        with pytest.raises(Failed, match=r"^unavailable"):
-            await driver("watch_ended")
+    node.answer("Watch", silent, responses(({}, [1])))
+    await driver("watch", patienceMs=2_000)
+    await until_seen(driver, 1)
+    await node.stop()
+    with pytest.raises(Failed, match=r"^unavailable"):
+        await driver("watch_ended")
 
 
 # -- Workers -----------------------------------------------------------------------------------------------------------
@@ -1062,22 +1048,19 @@ async def test_i13_worker_cleans_only_its_own_host_root(janitor, closed, tmp_pat
 
 
 @pytest.mark.long
-async def test_worker_exits_if_host_id_stays_in_use(driver, tmp_path):
-    async with nodes(1) as (node,):
-        too_early = refusal(grpc.StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED")
-        node.answer("Poll", too_early, refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE"))
-        await driver("connect", node.address)
-        began_s = time.monotonic()
-        await driver("work", "scratch", root=tmp_path)
-        with pytest.raises(Failed, match=r"^refused HOST_IN_USE"):
-            await driver("ended")
-        assert time.monotonic() - began_s >= 20
-        offers = {(each.host, each.machine) for each in node.requests("Poll")}
-        assert offers == {(garbagetruck.host_id(tmp_path), machine_of(tmp_path))}
-        await driver("disconnect")
+async def test_worker_exits_if_host_id_stays_in_use(driver, node, tmp_path):
+    too_early = refusal(grpc.StatusCode.FAILED_PRECONDITION, "FEATURE_NOT_ENABLED")
+    node.answer("Poll", too_early, refusal(grpc.StatusCode.FAILED_PRECONDITION, "HOST_IN_USE"))
+    began_s = time.monotonic()
+    await driver("work", "scratch", root=tmp_path)
+    with pytest.raises(Failed, match=r"^refused HOST_IN_USE"):
+        await driver("ended")
+    assert time.monotonic() - began_s >= 20
+    offers = {(each.host, each.machine) for each in node.requests("Poll")}
+    assert offers == {(garbagetruck.host_id(tmp_path), machine_of(tmp_path))}
 
 
-async def test_i1_function_starts_only_after_timely_begin(driver):
+async def test_i1_function_starts_only_after_timely_begin(driver, node):
     granted_ms = {"refused": 0, "late": 50, "granted": HOUR_MS}
 
     async def begin(request, context):
@@ -1085,52 +1068,47 @@ async def test_i1_function_starts_only_after_timely_begin(driver):
         return worker_pb2.BeginResponse(remaining_ms=[granted_ms[each] for each in request.task_ids])
 
     tasks = [{"id": each, "kind": "TASK_KIND_CLEAN", "path": f"deleted/{each}"} for each in granted_ms]
-    async with nodes(1) as (node,):
-        node.answer("Poll", worker_pb2.PollResponse(tasks=tasks * 2), hang)
-        node.answer("Begin", begin)
-        node.answer("Answer", refusal(grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"), worker_pb2.AnswerResponse())
-        await driver("connect", node.address)
-        await driver("work", "carts")
+    node.answer("Poll", worker_pb2.PollResponse(tasks=tasks * 2), hang)
+    node.answer("Begin", begin)
+    node.answer("Answer", refusal(grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"), worker_pb2.AnswerResponse())
+    await driver("work", "carts")
 
-        def arrived():
-            return {each.task_id: each.outcome for request in node.requests("Answer")[1:] for each in request.answers}
+    def arrived():
+        return {each.task_id: each.outcome for request in node.requests("Answer")[1:] for each in request.answers}
 
-        await eventually(lambda: len(arrived()) == 2)
-        assert arrived() == {"late": worker_pb2.TASK_OUTCOME_NOT_STARTED, "granted": worker_pb2.TASK_OUTCOME_DONE}
-        assert [each["path"] for each in await driver("calls")] == ["deleted/granted"]
-        assert sorted(node.requests("Poll")[1].held) == sorted(granted_ms)
-        node.answer("Poll", worker_pb2.PollResponse())
-        await driver("disconnect")
-        assert [each.concurrency for each in node.requests("Poll")] == [8, 8, 0]
+    await eventually(lambda: len(arrived()) == 2)
+    assert arrived() == {"late": worker_pb2.TASK_OUTCOME_NOT_STARTED, "granted": worker_pb2.TASK_OUTCOME_DONE}
+    assert [each["path"] for each in await driver("calls")] == ["deleted/granted"]
+    assert sorted(node.requests("Poll")[1].held) == sorted(granted_ms)
+    node.answer("Poll", worker_pb2.PollResponse())
+    await driver("disconnect")
+    assert [each.concurrency for each in node.requests("Poll")] == [8, 8, 0]
 
 
-async def test_i13_tasks_without_slot_return_unstarted(driver):
+async def test_i13_tasks_without_slot_return_unstarted(driver, node):
     kinds = ("deleted", "one", "hangs", "zero", "gone")
     tasks = [{"id": each, "kind": "TASK_KIND_CLEAN", "path": f"{each}/1"} for each in kinds]
 
     async def begin(request, context):
         return worker_pb2.BeginResponse(remaining_ms=[HOUR_MS] * len(request.task_ids))
 
-    async with nodes(1) as (node,):
-        node.answer("Poll", worker_pb2.PollResponse(tasks=tasks), hang)
-        node.answer("Begin", begin)
-        node.answer("Answer", worker_pb2.AnswerResponse())
-        await driver("connect", node.address)
-        await driver("work", "carts", concurrency=1)
+    node.answer("Poll", worker_pb2.PollResponse(tasks=tasks), hang)
+    node.answer("Begin", begin)
+    node.answer("Answer", worker_pb2.AnswerResponse())
+    await driver("work", "carts", concurrency=1)
 
-        def arrived():
-            answers = (each for request in node.requests("Answer") for each in request.answers)
-            return {each.task_id: (each.outcome, each.duration_us > 0) for each in answers}
+    def arrived():
+        answers = (each for request in node.requests("Answer") for each in request.answers)
+        return {each.task_id: (each.outcome, each.duration_us > 0) for each in answers}
 
-        await eventually(lambda: len(arrived()) == 4)
-        done, given_back = (worker_pb2.TASK_OUTCOME_DONE, True), (worker_pb2.TASK_OUTCOME_NOT_STARTED, False)
-        assert arrived() == {"deleted": done, "one": done, "zero": given_back, "gone": given_back}
-        await driver("finish")
-        await eventually(lambda: len(arrived()) == 5)
-        assert [each["path"] for each in await driver("calls")] == ["deleted/1", "one/1", "hangs/1"]
-        assert node.requests("Poll")[0].observes_nothing
-        node.answer("Poll", worker_pb2.PollResponse())
-        await driver("disconnect")
+    await eventually(lambda: len(arrived()) == 4)
+    done, given_back = (worker_pb2.TASK_OUTCOME_DONE, True), (worker_pb2.TASK_OUTCOME_NOT_STARTED, False)
+    assert arrived() == {"deleted": done, "one": done, "zero": given_back, "gone": given_back}
+    await driver("finish")
+    await eventually(lambda: len(arrived()) == 5)
+    assert [each["path"] for each in await driver("calls")] == ["deleted/1", "one/1", "hangs/1"]
+    assert node.requests("Poll")[0].observes_nothing
+    node.answer("Poll", worker_pb2.PollResponse())
 
 
 @pytest.mark.long
