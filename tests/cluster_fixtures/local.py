@@ -119,9 +119,9 @@ def lay_out_one_node(folder: Path, handlers: Path | None = None):
 
 
 @contextmanager
-def ready_node(command, log: Path, environment=None) -> Iterator[subprocess.Popen[bytes]]:
+def ready_node(command, log: Path, environment=None, **options) -> Iterator[subprocess.Popen[bytes]]:
     """A node's process from its line `ready` on, which is killed afterwards. It logs to a file, which never blocks."""
-    with log.open("wb") as output, subprocess.Popen(command, env=environment, stderr=output) as process:
+    with log.open("wb") as output, subprocess.Popen(command, env=environment, stderr=output, **options) as process:
         try:
             deadline_s = time.monotonic() + PATIENCE_S
             while b'"event": "ready"' not in log.read_bytes():

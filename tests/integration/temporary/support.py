@@ -51,7 +51,8 @@ class Node:
 
     @contextmanager
     def running(self, *flags):
-        with ready_node([*NODE, self.config, *flags], self.folder / "log"):
+        """In a session of its own, as under `up`, the node gets its share of a busy machine."""
+        with ready_node([*NODE, self.config, *flags], self.folder / "log", start_new_session=True):
             with self.client() as truck:
                 until(lambda: truck.status().feature_level == LEVEL_NEWEST)
                 truck.cleanups.set_fleet_brake(enabled=False)
