@@ -137,17 +137,22 @@ def test_other_refusals_change_nothing(app, admin, folder, monkeypatch):
 # -- Things that are not whole -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("block", "name", "others"), [("temp_file", "", 0), ("temp_dir", "deep/log", 900)])
+@pytest.mark.parametrize(
+    ("block", "name", "others"),
+    [("temp_file", "", 0), ("temp_dir", "deep/log", 900), pytest.param("temp_file", "", 900, marks=pytest.mark.long)],
+)
 def test_file_that_is_still_written_is_refused(new_app, variables, folder, block, name, others):
+    """Among many `others`, only an open file has the descriptors searched."""
     with new_app() as app:
         make = getattr(app, block)
         app.open_file(os.devnull, "r", others)
-        with make() as thing, make() as handed:
-            for file in (handed / name, thing / name):
+        with make() as thing, make() as handed, make() as whole:
+            for file in (handed / name, thing / name, whole / name):
                 file.parent.mkdir(exist_ok=True)
                 file.touch()
                 app.open_file(file, "r")
             handed.hand_over("1s")
+            whole.keep_as(folder / "whole")
             assert (app.warnings, bool(others) and app.has_searched_descriptors()) == ([], False)
             for each in (handed, thing):
                 app.open_file(each / name, "w")
@@ -182,11 +187,11 @@ def test_i14_link_into_a_temporary_thing_is_noticed(app, folder, links, is_refus
         subprocess.run(f"touch a; {shell}", shell=True, check=True, cwd=work)
         if is_refused:
             refuses("^INVALID_ARGUMENT .*/link is a link to", work.keep_as, folder / "result")
-            work.keep()
         else:
-            work.keep_as(folder / "result")
-            with app.use(folder / "result") as result:
-                result.keep()
+            with app.temp_dir(folder) as twin:
+                shutil.copytree(work, twin, symlinks=True, dirs_exist_ok=True)
+                twin.keep_as(folder / "result")
+        work.keep()
         assert (str(other) in str(app.warnings), bool(app.warnings)) == (warns, warns)
 
 
@@ -210,14 +215,18 @@ def test_i14_kill_at_each_step_leaves_old_or_new(app, new_app, admin, folder, jo
     def deliver(to, step=None):
         """Returns whether the program was killed."""
         make = to.temp_dir if job == "folder" else to.temp_file
-        with suppress(Failed), to.use(ticket, ttl=2) if ticket else make(folder, ttl=2) as thing:
-            if not ticket:
-                (thing / name).write_text(NEW)
-            if step is not None:
-                to.kill_at(step)
-            thing.keep_as(results[-1])
-            if ticket:
-                thing.end_ticket()
+        try:
+            with to.use(ticket, ttl=2) if ticket else make(folder, ttl=2) as thing:
+                if not ticket:
+                    (thing / name).write_text(NEW)
+                if step is not None:
+                    to.kill_at(step)
+                thing.keep_as(results[-1])
+                if ticket:
+                    thing.end_ticket()
+        except Failed as error:
+            if not str(error).startswith(("GONE", "EEXIST", "it ended with -9")):
+                raise
         return to.process.poll() is not None
 
     for step in itertools.count():

@@ -65,7 +65,7 @@ def reasons(said):
     return [each.split()[0] for each in said]
 
 
-# -- New things --------------------------------------------------------------------------------------------------------
+# -- Bodies and arguments ----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -110,14 +110,14 @@ def test_small_slips_are_read_or_named(run, admin):
             for (const ttl of ["1w3d", "2w", 3600, 7200]) await file.handOver(ttl);
             return file;
         }));
-        await tempFile(undefined, (file) => { file.keep({ [given.ticket]: 1 }); throw 7; }).catch(() => {});
+        await tempFile(undefined, (file) => { file.keep({ [given.ticket]: 1 }); throw 7; }).catch(say);
         say(warnings);
     """
     ticket, _ = sent()
-    handed, (bare_number, unawaited) = run(body, ticket=ticket)
+    handed, thrown, (bare_number, unawaited) = run(body, ticket=ticket)
     assert {each.ttl for each in admin.list_leases(resource=handed)} >= {10 * 86_400, 14 * 86_400}
     assert bare_number.startswith("handOver(3600) means 3.6 s")
-    assert (f"{ticket[:8]}[hidden]" in unawaited, ticket[:12] in unawaited) == (True, False)
+    assert (thrown, f"{ticket[:8]}[hidden]" in unawaited, ticket[:12] in unawaited) == (7, True, False)
 
 
 @pytest.mark.long
