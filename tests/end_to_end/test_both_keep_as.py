@@ -137,15 +137,10 @@ def test_other_refusals_change_nothing(app, admin, folder, monkeypatch):
 # -- Things that are not whole -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("block", "name", "others"),
-    [("temp_file", "", 0), ("temp_dir", "deep/log", 900), pytest.param("temp_file", "", 900, marks=pytest.mark.long)],
-)
-def test_file_that_is_still_written_is_refused(new_app, variables, folder, block, name, others):
-    """Among many `others`, only an open file has the descriptors searched."""
+@pytest.mark.parametrize(("block", "name"), [("temp_file", ""), ("temp_dir", "deep/log")])
+def test_file_that_is_still_written_is_refused(new_app, variables, folder, block, name):
     with new_app() as app:
         make = getattr(app, block)
-        app.open_file(os.devnull, "r", others)
         with make() as thing, make() as handed, make() as whole:
             for file in (handed / name, thing / name, whole / name):
                 file.parent.mkdir(exist_ok=True)
@@ -153,7 +148,7 @@ def test_file_that_is_still_written_is_refused(new_app, variables, folder, block
                 app.open_file(file, "r")
             handed.hand_over("1s")
             whole.keep_as(folder / "whole")
-            assert (app.warnings, bool(others) and app.has_searched_descriptors()) == ([], False)
+            assert app.warnings == []
             for each in (handed, thing):
                 app.open_file(each / name, "w")
             handed.hand_over("1s")

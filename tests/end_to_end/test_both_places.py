@@ -123,7 +123,8 @@ def test_volume_with_a_root_in_it_lies_in_none(mounted, node, tmp_path):
     assert (file.path.parent, picture.lease, app.warnings) == (node.files, None, [])
 
 
-def test_i17_keep_on_a_volume_warns_unless_it_may_be_leased(mounted, admin, tmp_path):
+@pytest.mark.parametrize("fields", [{"handler": "file"}, {"handler": "host", "host": "h-" + "0" * 16}], ids=str)
+def test_i17_keep_on_a_volume_warns_unless_it_may_be_leased(mounted, admin, tmp_path, fields):
     name = tmp_path.name
     mount = bind(tmp_path / "host/volume", tmp_path)
     (tmp_path / "host/volume" / name).touch()
@@ -131,9 +132,10 @@ def test_i17_keep_on_a_volume_warns_unless_it_may_be_leased(mounted, admin, tmp_
         with app.use(tmp_path / name) as file:
             file.keep()
         assert "no keep is recorded" in str(app.warnings)
-        admin.acquire(name, ttl=600, cleanup=Cleanup("file", path=f"volume/{name}"))
+        admin.acquire(name, ttl=600, cleanup=fields | {"path": f"volume/{name}"})
         with app.use(tmp_path / name) as file:
             refuses("^INVALID_ARGUMENT", file.keep)
+    admin.resources.forget(name, force=True, reason="the next test needs no worker's lease")
 
 
 # -- Ordinary users ----------------------------------------------------------------------------------------------------

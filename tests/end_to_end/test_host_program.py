@@ -325,23 +325,26 @@ def output_of(source):
     return ran.stdout.strip(), ran.stderr
 
 
-@pytest.mark.parametrize(("slow", "told"), [("time.sleep(1)", "done"), ("Stuck()", "stuck in a finalizer")])
-def test_slow_import_is_waited_for_unless_a_finalizer_blocks_it(truck, slow, told):
-    assert (
-        told
-        in output_of(f"""
+@pytest.mark.parametrize(
+    ("event", "slow", "told"),
+    [("import", "time.sleep(1)", "done"), ("import", "Stuck()", "stuck in a finalizer"), ("", "0", "thread is stuck")],
+)
+def test_only_a_slow_import_is_waited_for(truck, event, slow, told):
+    """The last case blocks the thread without a frame of the program, as a finalizer in C does."""
+    out, _ = output_of(f"""
         from garbagetruck.client.connection import portal, process
-        process.STUCK_S_MAX = process.CHECK_S = portal.CHECK_S = 0.05
+        process.STUCK_S_MAX = process.CHECK_S = portal.CHECK_S = 0.3
         class Stuck:
-            def __del__(self): time.sleep(1)
-        sys.addaudithook(lambda event, given: event == "import" and given[0] == "grpc._channel" and {slow})
+            def __del__(self): time.sleep(3)
+        sys.addaudithook(lambda event, given: event == "{event}" and given[0] == "grpc._channel" and {slow})
         try:
-            with garbagetruck.temp_file():
-                print("done")
+            with garbagetruck.temp_file() as file:
+                "{event}" or process.PROCESS.thread.loop.call_soon_threadsafe(time.sleep, 3)
+            print("done")
         except garbagetruck.OutcomeUnknown as error:
             print(error)
-    """)[0]
-    )
+    """)
+    assert told in out
 
 
 def test_i17_fork_from_c_is_refused_and_harms_nobody(truck):

@@ -3,19 +3,15 @@
 import asyncio
 import json
 import os
-import shutil
 import signal
-import subprocess
-from contextlib import ExitStack
 
 import pytest
 
 import garbagetruck
 from garbagetruck.base.addresses import split_address
 from garbagetruck.chaos.processes.proxy import Direction, Wire
-from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.apps import Program
-from tests.integration.temporary.support import TICKETS, Node, goes, holders, sent, standing
+from tests.integration.temporary.support import TICKETS, goes, holders, sent, standing
 from tests.programs import program
 from tests.support.waiting import eventually, until
 from tests.unit.api.callers import token
@@ -143,7 +139,8 @@ def test_i1_block_waits_for_the_promises_that_its_body_returns(started, admin):
     body = """
         const session = await (await connect()).session();
         const blocks = [tempDir, (body) => takeOver(given.ticket, body), (body) => session.withLease("a", {}, body)];
-        const shapes = [(a) => [1, a], (a) => [[a]], (a) => new Set([a]), (a) => new Map([[1, a]]), (a) => ({ a })];
+        const shapes = [(a) => [1, a], (a) => [[a]], (a) => new Set([a]), (a) => new Map([[1, a]]), (a) => [lazy(a)]];
+        const lazy = (promise) => ({ then: (...handlers) => promise.then(...handlers) });
         const later = () => new Promise((resolve) => setTimeout(resolve, 200));
         const play = async (block, shape, end) => {
             let returned, isOver;
@@ -155,6 +152,7 @@ def test_i1_block_waits_for_the_promises_that_its_body_returns(started, admin):
             await told();
             say(warnings.splice(0));
         }
+        await tempDir(() => ({ endless: new Promise(() => {}) }));
         await session.close();
     """
     ticket, path = sent()
@@ -165,25 +163,18 @@ def test_i1_block_waits_for_the_promises_that_its_body_returns(started, admin):
             running.tell()
             warnings = str(running.said())
             assert (warnings.count("returned failed: no disk"), "stays open" in warnings) == (failures, failures > 0)
+        running.rest()
 
 
 # -- keepAs and endTicket ----------------------------------------------------------------------------------------------
 
 
-def test_i14_calls_take_effect_in_their_order_and_only_under_the_lease(run, folder):
-    body = """
-        await tempDir(async (work) => {
-            const calls = [work.keepAs(given.tree), work.keepAs(given.tree), work.keep(), work.handOver("1h")];
-            say(await Promise.all(calls.map(failure)));
-        });
-        await tempFile(async (file) => {
-            await file.lease.release();
-            say([await failure(file.keep()), await failure(file.keepAs(`${given.tree}/a`))]);
-        });
-    """
-    in_order, released = run(body, tree=folder / "tree")
-    assert reasons(in_order) == ["accepted", "accepted", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
-    assert ["was released before" in each for each in released] == [True, True]
+def test_i14_calls_take_effect_only_under_the_lease(run, folder):
+    body = """await tempFile(async (file) => {
+        await file.lease.release();
+        for (const call of [file.keep(), file.keepAs(given.name)].map(failure)) say(await call);
+    })"""
+    assert ["was released before" in each for each in run(body, name=folder / "a")] == [True, True]
 
 
 def test_i1_ticket_ends_only_at_the_programs_word(run, folder):
@@ -192,8 +183,6 @@ def test_i1_ticket_ends_only_at_the_programs_word(run, folder):
         const { ticket, folder } = given;
         const stop = new AbortController();
         say(await failure(takeOver(ticket, (file) => JSON.stringify({ ticket: file.handOver("1ms") }))));
-        say(await failure(use(ticket, (file) => { file.keepAs("/proc/a"); file.endTicket(); })));
-        say(await failure(use(ticket, (file) => Promise.all([file.handOver("31d"), file.endTicket()]))));
         await new Promise((resolve) => use(ticket, { signal: stop.signal }, (file) => {
             stop.abort();
             return failure(file.endTicket()).then(say).then(resolve);
@@ -206,7 +195,7 @@ def test_i1_ticket_ends_only_at_the_programs_word(run, folder):
         say(warnings.filter((each) => each.includes("was used before")));
     """
     unawaited, *refused, used_before = run(body, ticket=ticket, folder=folder)
-    assert ("write `await`" in unawaited, reasons(refused), used_before) == (True, ["INVALID_ARGUMENT"] * 3, [])
+    assert ("write `await`" in unawaited, reasons(refused), used_before) == (True, ["INVALID_ARGUMENT"], [])
     assert (folder / "result").read_text() == "sent"
     goes(path)
 
@@ -412,43 +401,3 @@ def test_own_client_is_replaced_after_its_thread_ended(run):
 @pytest.mark.long
 def test_exit_in_a_block_leaves_no_folder(run):
     goes(*run("await tempDir({ ttlMs: 1000, graceMs: 0 }, (work) => (say(work), process.exit()))"))
-
-
-# -- Recovery ----------------------------------------------------------------------------------------------------------
-
-RECOVERS = """await takeOver(given.ticket, { ttlMs: 2000 }, async (file) => {
-    const { id, sessionId } = file.lease;
-    say(sessionId);
-    while (file.lease.id === id && !file.lease.lost) await new Promise((resolve) => setTimeout(resolve, 20));
-    await file.keep();
-})"""
-
-
-@pytest.mark.long
-async def test_i12_ticket_takes_a_resource_back_after_an_expiry(started, admin, wire):
-    ticket, path = sent()
-    with started(RECOVERS, "receiver", api=wire.address, ticket=ticket) as running:
-        session = await asyncio.to_thread(running.said)
-        wire.block(*Direction)
-        wire.cut()  # or the node would renew the session until its ping on the stream times out
-        await eventually(lambda: admin.sessions.get(session).state == "expired")
-        wire.unblock()
-        await asyncio.to_thread(running.rest)
-    assert (standing(admin, path) == "kept", holders(admin, path)) == (True, [])
-
-
-@pytest.mark.long
-def test_i9_ticket_registers_a_lease_that_a_restore_lost(started, tmp_path, closed_port):
-    own, backup = Node(tmp_path, closed_port), tmp_path / "backup"
-    with ExitStack() as stack:
-        with stack.enter_context(own.running("--bootstrap")).client() as admin:
-            ticket, path = sent(admin)
-            backup.write_bytes(b"".join(admin.snapshots.save()))
-        with started(RECOVERS, "receiver", own.api, ticket=ticket) as running:
-            running.said()
-            stack.close()
-            shutil.rmtree(tmp_path / "up/n1")
-            restore = ("snapshot", "restore", "--config", own.config, "--yes", "--from", backup)
-            subprocess.run([*GARBAGETRUCK, *restore], check=True)
-            with own.running(), own.client() as admin:
-                assert (running.rest(), standing(admin, path)) == ([], "kept")

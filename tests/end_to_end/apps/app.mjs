@@ -8,12 +8,7 @@ import bridge from "garbagetruck-cluster/bridge.js";
 const [blocks, descriptors, warnings] = [[], [], []];
 const camel = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 const inMs = ([name, value]) => (["ttl", "grace"].includes(name) ? [`${name}Ms`, value * 1000] : [name, value]);
-let hasSearched = false;
 process.on("warning", ({ message }) => warnings.push(message));
-for (const [owner, name] of [[fs, "readlinkSync"], [fs.promises, "readlink"]]) {
-  const call = owner[name];
-  owner[name] = (link) => ((hasSearched ||= `${link}`.startsWith("/proc/self/fd/")), call(link));
-}
 
 const commands = {
   async enter([name, ...given], { dir, ...others }) {
@@ -30,11 +25,8 @@ const commands = {
   call: ([number, method, ...given], options) => blocks[number].thing[camel(method)](...given, options),
   get: ([number, field]) => blocks[number].thing[field],
   leave: ([number]) => (blocks[number].leave(), blocks[number].ended),
-  openFile([path, mode, count = 1]) {
-    while (count--) descriptors.push(fs.openSync(path, mode));
-  },
+  openFile: ([path, mode]) => descriptors.push(fs.openSync(path, mode)),
   closeLast: () => fs.closeSync(descriptors.pop()),
-  hasSearchedDescriptors: () => hasSearched,
   become: ([user, group]) => (process.setgroups([group]), process.setgid(user), process.setuid(user)),
   async killAt([step]) {
     const count = () => step-- || process.kill(process.pid, "SIGKILL");

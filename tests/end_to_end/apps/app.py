@@ -13,9 +13,8 @@ from pathlib import Path
 import garbagetruck
 from garbagetruck.client.temporary import blocks, places, results
 
-things, descriptors, walks = [], [], []
+things, descriptors = [], []
 logging.getLogger().addHandler(log := logging.handlers.BufferingHandler(99))
-sys.addaudithook(lambda _, named: named[:1] == ("/proc/self/fd",) and walks.append(named))
 
 
 def enter(function, *arguments, **options):
@@ -36,16 +35,12 @@ def leave(number):
     things[number].__exit__(None, None, None)
 
 
-def open_file(path, mode, count=1):
-    descriptors.extend(os.open(path, os.O_RDONLY if mode == "r" else os.O_WRONLY) for _ in range(count))
+def open_file(path, mode):
+    descriptors.append(os.open(path, os.O_RDONLY if mode == "r" else os.O_WRONLY))
 
 
 def close_last():
     os.close(descriptors.pop())
-
-
-def has_searched_descriptors():
-    return bool(walks)
 
 
 def become(user, group):
@@ -85,7 +80,7 @@ for command, arguments, options, variables, folder in map(json.loads, sys.stdin)
         answer = {"error": f"lost {error}"}
     except garbagetruck.GarbageTruckError as error:
         details = (getattr(error, "violations", ""), error.metadata)
-        answer = {"error": f"{error.reason or 'INVALID_ARGUMENT'} {error}\n{details}"}
+        answer = {"error": f"{error.reason} {error}\n{details}"}
     except OSError as error:
         answer = {"error": f"{errno.errorcode[error.errno]} {error}"}
     except (RuntimeError, TypeError) as error:

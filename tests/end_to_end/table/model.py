@@ -60,7 +60,7 @@ class Block:
 
     def write(self, *, is_new_lease=False):
         """A call that changes the cluster. An alarm refuses new leases, except to the receiver of a ticket (I12)."""
-        refuse("alarm", is_new_lease and "alarm" in self.faults and not (self.by_ticket and self.has_lease))
+        refuse("storage_low", is_new_lease and "alarm" in self.faults and not (self.by_ticket and self.has_lease))
         refuse("unanswered", self.faults & {"no_answer", "no_request"})
 
     # -- The steps -----------------------------------------------------------------------------------------------------
@@ -93,8 +93,8 @@ class Block:
         refuse("exists" if self.is_folder else "is_folder", destination == "folder")
         is_alone = self.is_own and not (self.is_promised or self.has_reader)
         refuse("invalid", self.is_folder and not is_alone)
-        refuse("in_use", destination == "leased")
-        refuse("overlaps", destination == "within")
+        refuse("target_in_use", destination == "leased")
+        refuse("target_overlaps", destination == "within")
         self.write(is_new_lease=not is_alone)  # a copy is a temporary file until it has its name
         self.has_result, self.is_renamed, self.is_there = True, is_alone, not is_alone
 
@@ -103,7 +103,7 @@ class Block:
         refuse("invalid", self.is_renamed)
         self.is_promised = True
         refuse("lost", self.is_lost)
-        refuse("alarm", "alarm" in self.faults)
+        refuse("storage_low", "alarm" in self.faults)
         self.write()
         self.tickets_made += 1
 

@@ -1,11 +1,14 @@
-// Acts out rows in Node.js, all at once. `Player` in stage.py has the protocol.
+// Acts out rows in Node.js, all at once. stage.py has the protocol.
 import fs from "node:fs";
 import { createInterface } from "node:readline";
 import { connect } from "garbagetruck-cluster";
 
 const lines = createInterface(process.stdin)[Symbol.asyncIterator]();
 const given = JSON.parse((await lines.next()).value);
-const truck = await connect(given.endpoints, { timeoutMs: 30_000 });
+const trucks = {};
+for (const [grant, token] of Object.entries(given.tokens)) {
+  trucks[grant] = await connect(given.endpoints, { token, timeoutMs: 30_000 });
+}
 const tell = (said) => (console.log(JSON.stringify(said)), lines.next());
 const nameOf = (error) => (console.error(error.message), error.reason || error.kind || error.code || error.message);
 const saidBy = (call) => call.then(() => "ok", nameOf);
@@ -45,16 +48,14 @@ async function play(row) {
     }
     if (row.fault) await reach(row.calls.length + 1);
     if (row.timing === "in_turn") seen.was_there = fs.existsSync(content);
-    if (row.leave === "raises") throw new Error("RaisedError");
+    if (row.leave === "raises") throw new Error("raised");
   };
   await reach(0);
   const method = row.function.replace(/_(.)/, (_, letter) => letter.toUpperCase());
-  seen.end = await saidBy(truck[method](row.argument, { ttlMs: given.ttl_s * 1000 }, body));
+  seen.end = await saidBy(trucks[row.grant][method](row.argument, { ttlMs: given.ttl_s * 1000 }, body));
   seen.calls = await Promise.all(seen.calls);
   await reach(Infinity);
   return seen;
 }
 
 await tell(await Promise.all(given.rows.map(play)));
-await truck.close();
-process.stdin.destroy();

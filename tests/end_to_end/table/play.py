@@ -1,4 +1,4 @@
-"""Acts out rows in Python, each on a thread of its own. `stage.Player` has the protocol."""
+"""Acts out rows in Python, each on a thread of its own. `stage` has the protocol."""
 
 import asyncio
 import inspect
@@ -12,12 +12,11 @@ from contextlib import AsyncExitStack
 import garbagetruck
 
 GIVEN = json.loads(input())
-TRUCK = garbagetruck.connect_sync(GIVEN["endpoints"], timeout=30)
+TRUCKS = {
+    grant: garbagetruck.connect_sync(GIVEN["endpoints"], token=token, timeout=30).open()
+    for grant, token in GIVEN["tokens"].items()
+}
 GATE = threading.Barrier(len(GIVEN["rows"]), lambda: (print("null", flush=True), input()))
-
-
-class RaisedError(Exception):
-    pass
 
 
 def name_of(error):
@@ -65,7 +64,7 @@ async def play(row):
     async def block():
         reach(0)
         async with AsyncExitStack() as stack:
-            made = getattr(TRUCK, row["function"])(row["argument"], ttl=GIVEN["ttl_s"])
+            made = getattr(TRUCKS[row["grant"]], row["function"])(row["argument"], ttl=GIVEN["ttl_s"])
             thing = stack.enter_context(made) if row["client"] == "with" else await stack.enter_async_context(made)
             seen["path"] = str(thing)
             content = thing / "file" if row["enter"].endswith("dir") else thing.path
@@ -85,7 +84,7 @@ async def play(row):
             reach(len(row["calls"]) + 1)
             seen["was_there"] = content.exists() if row["timing"] == "in_turn" else None
             if row["leave"] == "raises":
-                raise RaisedError
+                raise garbagetruck.Refused("the body has failed", reason="raised")
 
     seen["end"] = await said_by(block())
     seen["calls"] += await asyncio.gather(*background)
@@ -93,6 +92,6 @@ async def play(row):
     return seen
 
 
-with TRUCK, ThreadPoolExecutor(len(GIVEN["rows"])) as pool:
+with ThreadPoolExecutor(len(GIVEN["rows"])) as pool:
     print(json.dumps(list(pool.map(lambda row: asyncio.run(play(row)), GIVEN["rows"]))), flush=True)
     input()

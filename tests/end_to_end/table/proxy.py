@@ -1,6 +1,7 @@
 """Stands between the programs and the node, and loses their writes or the answers to them."""
 
-from contextlib import asynccontextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import grpc
 from google.protobuf import symbol_database
@@ -11,48 +12,49 @@ WRITES = {"Acquire", "BatchAcquire", "Release", "BatchRelease", "Keep", "HandOve
 class Proxy(grpc.GenericRpcHandler):
     """`fault` is one of the table's, or "cut", which refuses every call."""
 
-    def __init__(self):
-        self.fault, self.struck = "", set()
-        self._channel = None
+    def __init__(self, node):
+        self.fault, self.struck, self._node, self._channel = "", set(), node, grpc.insecure_channel(node)
 
-    @asynccontextmanager
-    async def serving(self):
-        server = grpc.aio.server(handlers=[self])
-        self.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-        await server.start()
-        try:
-            yield self
-        finally:
-            await server.stop(0)
-            await self._channel.close()
+    @contextmanager
+    def serving(self):
+        with ThreadPoolExecutor(200) as pool:
+            server = grpc.server(pool, [self])
+            address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+            server.start()
+            try:
+                yield address
+            finally:
+                server.stop(0).wait()
+                self._channel.close()
 
-    async def connect(self, node):
+    def reconnect(self):
         """This ends the calls and streams that are under way."""
-        before, self._channel = self._channel, grpc.aio.insecure_channel(node, [("grpc.use_local_subchannel_pool", 1)])
-        if before:
-            await before.close()
+        before, self._channel = (
+            self._channel,
+            grpc.insecure_channel(self._node, [("grpc.use_local_subchannel_pool", 1)]),
+        )
+        before.close()
 
     def service(self, details):
-        async def forward(request, context):
-            is_write = details.method.rpartition("/")[2] in WRITES
-            if self.fault == "cut" or (is_write and self.fault == "no_request"):
-                await self._lose(request, context)
-            key = _request_id(details.method, request) if is_write else None
-            loses = is_write and (self.fault == "no_answer" or (self.fault == "lost_answer" and key not in self.struck))
+        def forward(request, context):
+            key = details.method.rpartition("/")[2] in WRITES and _request_id(details.method, request)
+            if self.fault == "cut" or (key and self.fault == "no_request"):
+                self._lose(key, context)
+            loses = key and (self.fault == "no_answer" or (self.fault == "lost_answer" and key not in self.struck))
             try:
-                async for answer in self._channel.unary_stream(details.method)(request):
-                    if loses:
-                        await self._lose(key, context)
-                    yield answer
-            except grpc.aio.AioRpcError as error:
-                await context.abort(error.code(), error.details(), tuple(error.trailing_metadata()))
+                answers = self._channel.unary_stream(details.method)(request, metadata=context.invocation_metadata())
+                context.add_callback(answers.cancel)
+                yield from (self._lose(key, context) if loses else each for each in answers)
+            except grpc.RpcError as error:
+                context.set_trailing_metadata(error.trailing_metadata() or ())
+                context.abort(error.code(), error.details())
 
         return grpc.unary_stream_rpc_method_handler(forward)
 
-    async def _lose(self, key, context):
+    def _lose(self, key, context):
         self.struck.add(key)
         is_final = self.fault.startswith("no_")  # a client takes UNKNOWN as it takes its deadline
-        await context.abort(grpc.StatusCode.UNKNOWN if is_final else grpc.StatusCode.UNAVAILABLE, "it was lost")
+        context.abort(grpc.StatusCode.UNKNOWN if is_final else grpc.StatusCode.UNAVAILABLE, "it was lost")
 
 
 def _request_id(path, request):

@@ -28,14 +28,14 @@ class Node:
     The grants `sender` and `receiver` cover different names, so only a ticket lets one lease what the other made.
     """
 
-    def __init__(self, folder, store_port):
+    def __init__(self, folder, store_port=None):
         self.folder, self.files, self.flat = folder, folder / "up/files", folder / "flat"
         self.flat.mkdir()
         self.files.parent.mkdir()
         secret = {"file": str(folder / "secret")}
         blobs = {"kind": "s3", "endpoint_url": f"http://127.0.0.1:{store_port}", "region": "here", "fence": "version"}
         blobs |= {"buckets": {"media": ["tmp/"]}, "credentials": {"access_key_id": secret, "secret_access_key": secret}}
-        handlers = {"flat": {"kind": "file", "roots": [str(self.flat)]}, "blobs": blobs}
+        handlers = {"flat": {"kind": "file", "roots": [str(self.flat)]}} | ({"blobs": blobs} if store_port else {})
         (folder / "secret").write_text("unused")
         (folder / "handlers.toml").write_text(tomlkit.dumps({"handlers": handlers}))
         (folder / "grants.toml").write_text(
@@ -43,6 +43,7 @@ class Node:
             + grant("app", "client", cleanups=["*"])
             + grant("sender", "client", ["default"], resources=["uploads/"], cleanups=[f"file:{self.files}/in/"])
             + grant("receiver", "client", ["default"], resources=["thumbnails/"])
+            + grant("consumer", "client", ["default"], resources=["copies/"], cleanups=["*"])
         )
         files = {name: folder / f"{name}.toml" for name in ("handlers", "grants")}
         options = UpOptions(data_dir=folder / "up", nodes=1, base_port=free_base_port(1), **files)
@@ -50,9 +51,11 @@ class Node:
         self.api, self.config = cluster.nodes[0].api, cluster.nodes[0].config
 
     @contextmanager
-    def running(self, *flags):
+    def running(self, *flags, **variables):
         """In a session of its own, as under `up`, the node gets its share of a busy machine."""
-        with ready_node([*NODE, self.config, *flags], self.folder / "log", start_new_session=True):
+        with ready_node(
+            [*NODE, self.config, *flags], self.folder / "log", os.environ | variables, start_new_session=True
+        ):
             with self.client() as truck:
                 until(lambda: truck.status().feature_level == LEVEL_NEWEST)
                 truck.cleanups.set_fleet_brake(enabled=False)

@@ -1,8 +1,9 @@
 """What only Python's `keep_as` and `hand_over` have to get right. tests/end_to_end/test_both_keep_as.py has more."""
 
+import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -10,10 +11,10 @@ import pytest
 import garbagetruck
 from garbagetruck import take_over, temp_dir, temp_file, use
 from garbagetruck.client import Limits
-from garbagetruck.client.temporary import results
+from garbagetruck.client.temporary import blocks, results
 from garbagetruck.client.temporary.leasing import Leasing
 from tests.integration.cleanup.mounting import Mounts
-from tests.integration.temporary.support import contents, goes, sent
+from tests.integration.temporary.support import TICKETS, contents, goes, holders, sent
 
 
 @pytest.mark.long
@@ -54,13 +55,35 @@ def test_receiver_gets_what_its_sender_has_not_flushed(folder, caplog, mode, con
     assert "close it before hand_over" in caplog.text
 
 
-def test_look_for_open_files_ends_no_lock():
-    with temp_file() as file, file.path.open("w") as locked, ExitStack() as opened:
-        for _ in range(300):
-            opened.enter_context(Path(os.devnull).open())
+async def test_search_for_open_files_pauses_needs_no_thread_and_ends_no_lock(monkeypatch):
+    loop, read, readlink = asyncio.get_running_loop(), [0], os.readlink
+
+    def counted(link):
+        """Each number counts the reads within one turn of the loop."""
+        if not read[-1]:
+            loop.call_soon(read.append, 0)
+        read[-1] += 1
+        return readlink(link)
+
+    await loop.shutdown_default_executor()
+    async with temp_file() as file, AsyncExitStack() as opened:
+        locked, *_ = (opened.enter_context(Path(each).open("w")) for each in (file, *[os.devnull] * 700))  # noqa: ASYNC230, SIM115
         os.lockf(locked.fileno(), os.F_LOCK, 0)
-        file.hand_over("1s")
-        assert "lock:" in Path(f"/proc/self/fdinfo/{locked.fileno()}").read_text()
+        monkeypatch.setattr(os, "readlink", counted)
+        await file.hand_over("1s")
+        assert (sum(read) > 700, max(read)) == (True, blocks.DESCRIPTORS_AT_ONCE)
+        assert "lock:" in Path(f"/proc/self/fdinfo/{locked.fileno()}").read_text()  # noqa: ASYNC240
+
+
+async def test_i1_ticket_outlasts_a_coroutine_beside_it(admin, folder):
+    ticket, path = sent()
+    async with use(ticket) as file:
+
+        async def save():
+            await file.keep_as(folder)
+
+        await asyncio.gather(file.end_ticket(), save(), return_exceptions=True)
+    assert holders(admin, path) == [TICKETS]
 
 
 @pytest.mark.parametrize("wrong", ["", "s3://media/a"], ids=["failed", "invalid"])

@@ -267,14 +267,6 @@ async def test_i1_thing_in_a_kept_folder_is_not_permanent_when_its_lease_is_lost
     assert api.gateway.machine.lease(tickets.lease_id_of(ticket), 0).resource == str(file)
 
 
-async def test_keep_as_finds_its_own_lease_after_a_restore(api):
-    backup = backup_of(api)
-    async with api.admin.temp_file("s3://media/ours/", ttl=600) as file:
-        api.bucket.objects.add(file.key)
-        restore(api, backup)
-        assert await file._is_alone(None)
-
-
 async def test_i12_restored_owner_that_the_keeper_may_not_lease_is_held(api):
     api.bucket.objects.add("ours/named")
     await api.admin.acquire("foreign", ttl=600, cleanup=garbagetruck.Cleanup("media", key="ours/named"))

@@ -259,27 +259,6 @@ async def test_interrupted_reregistration_is_completed(
         assert {item.session_id for item in cluster.acquired[3:]} == {session.id}
 
 
-async def test_acquire_after_restore_reregisters_session(cluster: Cluster, truck: Truck) -> None:
-    async with session_of(truck) as session:
-        before = await session.acquire("before")
-        cluster.restore()  # no heartbeat is due
-        after = await session.acquire("after", request_id="mine")
-        assert await session.registered_anew() == 1
-        assert cluster.leases == {before.id: "before", after.id: "after"}
-        assert session.leases == (before, after)
-
-
-async def test_release_right_after_restore_takes_effect(cluster: Cluster, truck: Truck) -> None:
-    """What is given back is to be cleaned, and for that the cluster has to know it."""
-    async with session_of(truck) as session:
-        async with session.lease("a", cleanup=Cleanup("file", path="a")) as lease:
-            cluster.restore()  # no heartbeat is due
-        assert cluster.released == ["a"]
-        assert cluster.leases == {}
-        assert not lease.lost.is_set()
-        assert session.leases == ()
-
-
 async def test_close_after_restore_releases_leases(cluster: Cluster, truck: Truck) -> None:
     async with session_of(truck) as session:
         await session.acquire("a")

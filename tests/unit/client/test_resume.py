@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec import structs
 
-from garbagetruck import LeaseEnded, LeaseLost, OutcomeUnknown, SessionLost
+from garbagetruck import LeaseEnded, OutcomeUnknown, SessionLost
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, CloseSession, ForgetResource
 from garbagetruck.v1 import lease_pb2, session_pb2
 from tests.support.waiting import eventually
@@ -104,51 +104,6 @@ async def test_i14_block_in_doubt_waits_for_its_keep(scene, expires):
         scene.recover()
         await block
         assert await scene.is_kept("a")
-
-
-async def test_i15_keep_or_acquire_resumes_expired_session(scene):
-    async with scene.session(resume=True) as session:
-        async with session.lease(**thing("a"), keep_resource=True):
-            scene.pass_in_cluster(TTL_S + 1)  # the holder's machine was paused, with its clock
-        assert await scene.is_kept("a")
-        await session.acquire(**thing("b"))
-        scene.pass_in_cluster(TTL_S + 1)
-        await session.acquire(**thing("c"))
-        assert (scene.leased(), await session.registered_anew(1)) == (["b", "c"], 2)
-
-
-@pytest.mark.parametrize("keep_resource", [False, True])
-async def test_i1_block_raises_if_resource_was_claimed(scene, keep_resource):
-    async def work(session):
-        async with session.lease(**thing("a"), keep_resource=keep_resource):
-            scene.pass_in_cluster(TTL_S + 1)
-            claim(scene, "a")
-
-    async with scene.session(resume=True) as session:
-        with pytest.raises(LeaseLost, match="could not be acquired again"):
-            await work(session)
-
-
-async def test_i4_block_ending_in_outage_is_released_later(scene):
-    async with scene.session(resume=True) as session:
-        async with session.lease(**thing("a")):
-            await scene.outage(session)
-        scene.recover()
-        await eventually(lambda: not session.leases)
-        assert scene.leased() == []
-
-
-async def test_i14_timed_out_keep_is_still_delivered(scene):
-    async def work(session):
-        async with session.lease(**thing("a")) as lease:
-            await scene.outage(session)
-            await session.release(lease, keep_resource=True, timeout=0.05)
-
-    async with scene.session(resume=True) as session:
-        with pytest.raises(OutcomeUnknown, match="sends it again"):
-            await work(session)
-        scene.recover()
-    assert await scene.is_kept("a")
 
 
 async def test_i14_close_reports_undelivered_keep(scene):

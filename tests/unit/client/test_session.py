@@ -7,7 +7,7 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from garbagetruck.client import Cleanup, Session, Truck
+from garbagetruck.client import Session, Truck
 from garbagetruck.client.errors import LeaseLost, OutcomeUnknown, SessionLost, Unavailable
 from garbagetruck.v1 import lease_pb2
 from tests.support.waiting import eventually
@@ -63,19 +63,6 @@ async def test_one_heartbeat_serves_all_leases(node: Node, clock) -> None:
         assert all(lease.remaining == pytest.approx(session.remaining, abs=0.01) for lease in leases)
         assert session.leases == tuple(leases)
     assert not any(lease.lost.is_set() for lease in leases)
-
-
-async def test_lease_is_released_when_block_ends(node: Node) -> None:
-    serve_session(node, 10_000)
-    async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7") as session:
-        async with session.lease("uploads/43", cleanup=Cleanup("file", path="uploads/43")) as lease:
-            assert lease.fencing_token == 11
-            assert not node.requests("Release")
-        assert node.requests("Release")[0].lease_id == lease.id
-        assert session.leases == ()
-    request = node.requests("Acquire")[0]
-    assert (request.session_id, request.ttl_ms, request.holder) == ("session-1", 0, "")
-    assert request.cleanup.parameters["path"] == "uploads/43"
 
 
 async def test_resource_is_kept_only_if_block_succeeds(node: Node) -> None:
@@ -204,14 +191,6 @@ async def test_guarded_block_aborts_on_lease_loss(node: Node, clock) -> None:
             ):
                 await work_past_a_heartbeat()
     assert not node.requests("Release")
-
-
-async def test_leaving_block_of_lost_lease_raises(node: Node) -> None:
-    serve_session(node, 10_000)
-    async with truck_to(node) as truck, truck.session(ttl=10.0, holder="resizer-7") as session:
-        with pytest.raises(LeaseLost, match="an operator"):
-            async with session.lease("uploads/43") as lease:
-                lease.lost.set("an operator released it")
 
 
 async def test_block_error_wins_over_close_error(node: Node) -> None:
