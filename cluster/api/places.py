@@ -236,11 +236,14 @@ def may_hide_root(call: Call, mount_point: str) -> bool:
 def may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
     """For a path in such a mount. In a root, the path on its file system would have the root's end, then its own."""
     folder = MOUNT_DEVICE.sub("", place.mount).rstrip("/")
-    workers = (worker_prefix(each).removesuffix("/") for each in call.node.cleanups.per_host_handlers())
-    has_leases_on_hosts = any(call.node.machine.ownership(each).contains_owned for each in workers)
-    if has_leases_on_hosts or not folder or not place.path.startswith(place.mount_point):
+    if not folder or not place.path.startswith(place.mount_point):
         return True
     names = f"{folder}{place.path.removeprefix(place.mount_point)}".split("/")
+    for handler in call.node.cleanups.per_host_handlers():  # the nodes do not know where the workers' roots are
+        owners = call.node.machine.owners_within(worker_prefix(handler).removesuffix("/"))
+        paths = (dict(each.parameters).get("path", "") for owner in owners for each in owner.cleanups if each.host)
+        if any(posixpath.normpath(f"/{each}") + "/" in "/".join((*names, "")) for each in paths):
+            return True
     for handler, root in _roots(call):
         for count in range(1, len(names)) if root.real else ():
             cleanup = Match(handler, root, "/".join(names[count:])).completed(call)

@@ -68,6 +68,7 @@ from garbagetruck.cluster.machine.model import (
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, SessionView
+from garbagetruck.cluster.machine.resources import overlapping
 from garbagetruck.cluster.machine.standings import Ownership, Standing, ownership, standings
 from garbagetruck.cluster.machine.state import State, digest_of, needs_time_of_day, time_of_event, time_of_moment
 from garbagetruck.cluster.machine.tables import ITEM_BYTES, sampled_bytes
@@ -649,6 +650,10 @@ class Queries:
     def is_kept(self, target: str) -> bool:
         """Whether the cluster remembers a keep of this target."""
         return keeps.is_kept(self._state, target)
+
+    def owners_within(self, target: str) -> list[Resource]:
+        """If there is any, this searches all rows."""
+        return overlapping(self._state, target)
 
     def keepers_around(self, target: str) -> set[str]:
         return keeps.keepers_around(self._state, target)

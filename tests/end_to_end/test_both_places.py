@@ -135,7 +135,6 @@ def test_i17_keep_on_a_volume_warns_unless_it_may_be_leased(mounted, admin, tmp_
         admin.acquire(name, ttl=600, cleanup=fields | {"path": f"volume/{name}"})
         with app.use(tmp_path / name) as file:
             refuses("^INVALID_ARGUMENT", file.keep)
-    admin.resources.forget(name, force=True, reason="the next test needs no worker's lease")
 
 
 # -- Ordinary users ----------------------------------------------------------------------------------------------------

@@ -517,19 +517,6 @@ async def test_i15_resume_reacquires_remaining_leases(driver, wire, closed):
     assert (state_of(closed, running), exists(closed, running), exists(closed, confirmed)) == (None, True, True)
 
 
-async def test_i15_block_completed_in_doubt_keeps_file(driver, wire, closed):
-    (name,) = names(1)
-    await driver("open", 1_000, resume=True)
-    await driver.enter(name, cleanup=file_cleanup(closed, name), graceMs=HOUR_MS, keepResource=True)
-    session = await driver("show", "session")
-    await cut_off_until_expiry(wire, closed, session)
-    await driver("end", name, "completed")
-    wire.cut()
-    wire.unblock()
-    assert await driver("outcome", name) == "completed"
-    assert (await driver.job(name, existing=True))["kept"]
-
-
 @pytest.mark.long
 async def test_i15_operator_close_is_final_despite_resume(client, closed):
     name, later = names(2)

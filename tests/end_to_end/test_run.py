@@ -263,7 +263,9 @@ def test_worker_of_another_user_and_closed_folder_are_warned_of(bench, cluster):
 
 @long
 @needs_root
-@pytest.mark.parametrize("script", ["echo --user nobody", "su root -c sync", "setpriv --reset-env --reuid 1 sleep 1"])
+@pytest.mark.parametrize(
+    "script", ["echo --user nobody", "su root -c /no/nobody 2>&-", "setpriv --reset-env --reuid 1 sleep 1"]
+)
 def test_no_warning_unless_another_user_gets_tmpdir(bench, script):
     assert bench.run("sh", "-c", f"{script}; exit 3")[::2] == (3, "")
 

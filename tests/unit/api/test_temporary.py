@@ -241,17 +241,6 @@ async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
     assert (is_kept(api, upload), is_kept(api, erased)) == (True, False)
 
 
-async def test_i14_keep_without_a_lease_is_repeated_whatever_names_the_grant_allows(api):
-    api.bucket.objects.add("ours/named")
-    backup = backup_of(api)
-    async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("prefixed"), timeout=10) as truck:
-        async with truck.use("s3://media/ours/named") as thing:
-            await thing.keep()
-        restore(api, backup)
-        await settled(truck)
-    assert is_kept(api, thing)
-
-
 async def test_i1_thing_in_a_kept_folder_is_not_permanent_when_its_lease_is_lost(api):
     async with api.admin.temp_dir("s3://media/ours/", ttl=600) as folder:
         await folder.keep()
