@@ -122,6 +122,7 @@ class Block {
         signal?.removeEventListener("abort", abort);
         Block.#aborted.unregister(this);
       }
+      if (this.endsTicket) await this.#confirmLease();
       this.#requireAll(signal);
       if (this.endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {

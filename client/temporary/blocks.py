@@ -290,7 +290,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_thing("keep_as")
         self._require_lease("keep_as")
         if places.is_missing(self._entered_place()):  # a cleanup may have deleted it
-            await self._confirm_lease("keep_as", timeout)
+            await self._run(self._confirm_lease(timeout))
         named = places.spelled_like(destination, typed)
         if self._entered_place().root:  # it is on the same mount, and no root lies within another
             named.mount_point = ""
@@ -405,6 +405,7 @@ class Temporary(ShortTracebacks, ABC):
             await self._calls.wait_for("keep")
         if not self._is_open:  # the end of the block has decided
             return
+        self._require_lease("end_ticket")
         if problem := self._not_awaited():
             raise RuntimeError(problem)
         if method := self._calls.unsettled():
@@ -413,14 +414,14 @@ class Temporary(ShortTracebacks, ABC):
             )
         if self._calls.find(Stage.CALLED, "keep"):
             await self._keep_and_look(None)
-        if await self._confirm_lease("end_ticket", None):
-            await self._run(self._end_ticket())
-        else:  # the ticket may be all that protects the thing, until a heartbeat has taken the lease back
-            self._session.owe(partial(self._leasing.end_ticket, self._ticket))
+        await self._run(self._end_ticket())
 
     async def _end_ticket(self) -> None:
-        """The block has done its work, so a failure here is not its own."""
+        """The block has done its work, so no failure but the loss of its lease is its own."""
         end = partial(self._leasing.end_ticket, self._ticket)
+        if not await self._confirm_lease(None):  # the ticket may be all that protects the thing
+            self._session.owe(end)
+            return
         try:
             await end()
         except (GarbageTruckError, asyncio.CancelledError) as failure:
@@ -449,14 +450,15 @@ class Temporary(ShortTracebacks, ABC):
         if self._block is not None and self._block.lease.lost.is_set():
             raise self._block.lease.loss()
 
-    async def _confirm_lease(self, method: str, timeout: float | None) -> bool:
-        """Ask the cluster about a lease in doubt, and return whether that doubt is over."""
-        self._require_lease(method)
-        if self._block and self._block.lease.in_doubt:
+    async def _confirm_lease(self, timeout: float | None) -> bool:
+        """Ask the cluster about a lease in doubt, and return whether that doubt is over. Raises if it is lost."""
+        lease = self._block and self._block.lease
+        if lease and lease.in_doubt:
             with suppress(GarbageTruckError):
-                await self._run(self._session.beat_now(self._leasing.caller.within_s(timeout)))
-            self._require_lease(method)
-        return not (self._block and self._block.lease.in_doubt)
+                await self._session.beat_now(self._leasing.caller.within_s(timeout))
+        if lease and lease.lost.is_set():
+            raise lease.loss()
+        return not (lease and lease.in_doubt)
 
     def _not_awaited(self) -> str:
         method = self._calls.find(Stage.CALLED, "hand_over", "keep_as")
@@ -591,7 +593,7 @@ class Temporary(ShortTracebacks, ABC):
                 await self._keep(None)
             if problem and error is None:
                 raise RuntimeError(problem)
-            if ends_ticket and not (self.lease and self.lease.lost.is_set()):
+            if ends_ticket:
                 await self._end_ticket()
             if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
                 with suppress(GarbageTruckError):  # the program may end before a heartbeat takes that ticket back
