@@ -59,8 +59,8 @@ class Block:
         return others or self.is_kept or not self.is_tracked
 
     def write(self, *, is_new_lease=False):
-        """A call that changes the cluster. An alarm refuses new leases, except to the receiver of a ticket (I12)."""
-        refuse("storage_low", is_new_lease and "alarm" in self.faults and not (self.by_ticket and self.has_lease))
+        """A call that changes the cluster. An alarm refuses new leases, unless a ticket protects the thing (I12)."""
+        refuse("storage_low", is_new_lease and "alarm" in self.faults and (self.is_kept or not self.has_ticket))
         refuse("unanswered", self.faults & {"no_answer", "no_request"})
 
     # -- The steps -----------------------------------------------------------------------------------------------------
