@@ -594,7 +594,8 @@ class Temporary(ShortTracebacks, ABC):
             if problem and error is None:
                 raise RuntimeError(problem)
             if ends_ticket:
-                await self._end_ticket()
+                with suppress(LeaseLost):  # the end of the lease reports that
+                    await self._end_ticket()
             if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
                 with suppress(GarbageTruckError):  # the program may end before a heartbeat takes that ticket back
                     await self._session.beat_now(TAKE_BACK_S)

@@ -338,6 +338,23 @@ async def test_i12_holder_takes_its_resource_back(cluster, holder, obstacle):
     assert cluster.machine.is_kept("file:/a")
 
 
+@for_each_holder("obstacle", [disk_alarm, endings_forgotten, handler_missing, refused_for_a_while])
+async def test_i12_keep_is_the_first_call_after_the_expiry(cluster, holder, obstacle):
+    await begin(holder, cluster)
+    cluster.expire()
+    obstacle(cluster)
+    await holder.complete()
+    assert cluster.machine.is_kept("file:/a")
+
+
+@for_each_holder("end", [cleaned, revoked_long_ago])
+async def test_i15_holder_learns_that_it_is_too_late(cluster, holder, end):
+    await begin(holder, cluster)
+    end(cluster)
+    await holder.lost()
+    assert not cluster.leases()
+
+
 @for_each_holder("earlier_life", EARLIER_LIVES)
 async def test_i9_earlier_life_does_not_pass_for_the_holders(cluster, holder, earlier_life):
     empty = cluster.backup()

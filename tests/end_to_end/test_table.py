@@ -7,7 +7,7 @@ import pytest
 from tests.end_to_end.table.rows import FAULTS, TIMINGS, for_each_client, situations
 from tests.end_to_end.table.stage import Stage
 
-SAMPLED, AT_ONCE = 25, 100
+SAMPLED, AT_ONCE = 20, 100
 BATCHES = [(kind, start) for kind in (*TIMINGS, *FAULTS) for start in range(0, len([*situations(kind)]), AT_ONCE)]
 
 

@@ -51,7 +51,8 @@ TRIED_BY = {
     "An outage of the cluster": "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
     "The program can also regain": "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
     "A thing that was handed over": "workflow_survives_kills_and_duplicates",
-    "Its ticket has not expired": "ticket_passes_between_grants i12_ticket_of_a_refused_receiver_leaves_a_hold",
+    "Its ticket has not expired": "tickets_pass_between_languages_and_grants "
+    "i12_ticket_of_a_refused_receiver_leaves_a_hold",
     "A kept thing": "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep",
     "The cluster remembers the keep": "i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count",
     "It is safe even from retried jobs": (

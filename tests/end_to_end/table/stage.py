@@ -51,7 +51,8 @@ class Stage:
             with self._others:
                 rows = sorted(rows, key=lambda row: row.client == "node")
                 given = [self._prepare(row, self._node.files / str(number)) for number, row in enumerate(rows)]
-                (self._node.folder / "backup").write_bytes(b"".join(self._truck.snapshots.save()))
+                if fault == "restore":
+                    (self._node.folder / "backup").write_bytes(b"".join(self._truck.snapshots.save()))
                 players = [*self._players(stack, address, given, ttl_s=6 if fault in {"expiry", "loss"} else 10)]
                 if fault:
                     self._strike(fault, given, players)

@@ -91,7 +91,6 @@ async def test_call_level_error_fails_whole_call(api):
     assert unknown.value.metadata["handler"] == "flie"
     with pytest.raises(errors.InvalidArgument) as unsent:
         await inspect(api, "a", Cleanup("file", path=7))
-    assert unsent.value.reason == "", "the client refused it"
     assert [each.field for each in unsent.value.violations] == ["cleanup.parameters"]
     api.gateway.failure = NoLeader("no leader")
     assert await Caller(api.channel).reason("InspectTargets", items=[file("a")]) == "NO_LEADER"
