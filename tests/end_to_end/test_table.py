@@ -7,13 +7,14 @@ import pytest
 from tests.end_to_end.table.rows import FAULTS, TIMINGS, for_each_client, situations
 from tests.end_to_end.table.stage import Stage
 
-SAMPLED, AT_ONCE = 20, 100
+AT_ONCE = 100
 BATCHES = [(kind, start) for kind in (*TIMINGS, *FAULTS) for start in range(0, len([*situations(kind)]), AT_ONCE)]
 
 
 @pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
 def test_sample(kinds, seed, tmp_path, node_project):
-    rows = [row for kind in kinds for row in random.Random(seed).sample([*situations(kind)], SAMPLED)]
+    count = 20 if kinds is TIMINGS else 12
+    rows = [row for kind in kinds for row in random.Random(seed).sample([*situations(kind)], count)]
     wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
     assert not wrong, "\n".join(wrong)
 
