@@ -154,6 +154,8 @@ async function takeBack(request, failures = 0) {
   }
 }
 
+const withinMs = (timeoutMs) => timeoutMs ?? timeoutMsDefault;
+
 /** Returns the response as a record. */
 async function read(name, filter, timeoutMs) {
   const { resolvedRequestType, resolvedResponseType } = methodOf(name);
@@ -163,5 +165,5 @@ async function read(name, filter, timeoutMs) {
 
 module.exports = {
   acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, later, read, release, route, stream,
-  takeBack, tell, temporaryHolder, warn,
+  takeBack, tell, temporaryHolder, warn, withinMs,
 };

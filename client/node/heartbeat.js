@@ -10,7 +10,7 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
-const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn } = require("./calls");
+const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
@@ -92,7 +92,7 @@ class Heartbeat {
   async acquire(key, request, isBlock) {
     if (this.#isLost || this.#isClosing) throw sessionIsOver();
     this.#ticket = request.ticket || this.#ticket;
-    const record = await this.#change(() => this.#acquire(request, request.timeoutMs));
+    const record = await this.#change(() => this.#acquire(request, request.timeoutMs), request.timeoutMs);
     if (request.unkeep) forgetKeep(record.resource);
     if (record.endReason) return { record };
     this.#leases.set(key, { key, record, request, isBlock, releases: new Set() });
@@ -185,14 +185,16 @@ class Heartbeat {
   // -- Calls that change the number of leases -------------------------------------------------------------------------
 
   /** If the call meets a restored cluster or an expired session, register everything anew and repeat it. */
-  async #change(change) {
-    const incarnation = this.#incarnation;
+  async #change(change, timeoutMs) {
+    const [incarnation, until] = [this.#incarnation, performance.now() + withinMs(timeoutMs)];
+    // A renewal gives up sooner than this call, and may have begun before it.
+    const isFinal = ({ kind }) => !["outcome-unknown", "unavailable"].includes(kind) || performance.now() > until;
     this.#changesBegun++;
     try {
       return await change().catch(async (error) => {
         if (!this.#isMendable(error, incarnation)) throw error;
         this.#mayLackLeases = true;
-        while (this.#mayLackLeases) await this.#renew();
+        while (this.#mayLackLeases) await this.#renew().catch((failure) => isFinal(failure) && Promise.reject(failure));
         return change();
       });
     } finally {
@@ -234,7 +236,7 @@ class Heartbeat {
   async #release(key, how) {
     const { keepResource } = how;
     const [lease, { incarnation }] = [this.#held(key), heard];
-    const releasing = this.#change(() => this.#sendRelease(this.#held(key), how));
+    const releasing = this.#change(() => this.#sendRelease(this.#held(key), how), how.timeoutMs);
     lease.releases.add(releasing);
     try {
       await releasing;
