@@ -61,7 +61,7 @@ T = TypeVar("T")
 
 LOOK_UPS_MAX = 3
 """How often `use` looks for the owner, if that changes between the look and the acquire."""
-DESCRIPTORS_AT_ONCE = 200
+DESCRIPTORS_AT_ONCE = 50
 """The search for open files pauses after so many. On a thread it would wait for the GIL after each one."""
 MODE_MAX = 0o7777
 TAKE_BACK_S = 1.0
