@@ -32,6 +32,7 @@ from garbagetruck.client.records.overview import Grant
 T = TypeVar("T")
 
 leases.logger.addHandler(logging.NullHandler())  # the commands say the same in the command line's terms
+leases.grace_logger.addFilter(lambda record: bool(note(f"Warning: {record.getMessage()}")))
 
 PAGE_ITEMS_MAX = 1_000
 """How many items the API gives in one page."""

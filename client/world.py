@@ -9,6 +9,7 @@ import itertools
 import os
 import platform
 import random
+import re
 import secrets
 import socket
 import sys
@@ -17,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 
 from typing_extensions import override
 
@@ -25,6 +27,7 @@ from garbagetruck.base.hosts import holder_host
 CLOCK_REALTIME_COARSE = 5
 """Linux's number for it."""
 COARSE_S_MAX = 0.05
+PROGRAM_CHARACTERS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,8 @@ class World:
     keeps a simulation deterministic."""
     new_secret: Callable[[int], bytes] = secrets.token_bytes
     """So many unguessable bytes, for the names of temporary things and for tickets."""
+    program: str = ""
+    """Its user and its name. They label the blocks that have no labels, since all blocks of a host share one holder."""
 
 
 def boottime_ns() -> int:
@@ -108,4 +113,12 @@ def real_world() -> World:
     """Use the system's clock and randomness, and a thread of the client's own."""
     # A counter, because `uuid4` releases the GIL for each id. A forked child inherits the prefix, not the pid.
     prefix, numbers = secrets.token_urlsafe(15), itertools.count()
-    return World(boottime_ns, random.Random(), lambda: f"{prefix}-{os.getpid():x}-{next(numbers):x}", own_thread=True)
+    script = Path(*sys.argv[:1])
+    program = f"{_user()}:{script.parent.name if script.name == '__main__.py' else script.name}"
+    return World(
+        boottime_ns,
+        random.Random(),
+        lambda: f"{prefix}-{os.getpid():x}-{next(numbers):x}",
+        own_thread=True,
+        program=re.sub(r"[^!-~]", "_", program)[:PROGRAM_CHARACTERS_MAX],
+    )

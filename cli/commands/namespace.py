@@ -12,7 +12,8 @@ from garbagetruck.base.units import MIB
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_ask, command, duration
 from garbagetruck.cli.calling import call, print_listing
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.render import Column, Fields, print_done, print_one
+from garbagetruck.cli.output.advice import advised
+from garbagetruck.cli.output.render import Column, Fields, note, print_done, print_one
 from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
 
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
@@ -32,6 +33,10 @@ def _brake(row: Fields) -> object:
     return "engaged" if row["brake_state"]["engaged"] else "ready"
 
 
+def _scratch_grace(row: Fields) -> str:
+    return "" if (grace_ms := row["cleanup"]["scratch_grace_ms"]) is None else format_duration(grace_ms)
+
+
 COLUMNS = (
     Column("NAMESPACE"),
     _used("leases_max", "leases"),
@@ -47,6 +52,7 @@ COLUMNS = (
     Column("REVISION", wide=True),
     Column("WHY", lambda row: row["pause_reason"] or row["brake_state"]["reason"], wide=True),
     Column("SILENCE WAIT", lambda row: format_duration(row["cleanup"]["silence_wait_ms"] or 0), wide=True),
+    Column("SCRATCH GRACE", _scratch_grace, wide=True),
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: that of --namespace.")]
@@ -89,6 +95,9 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
     grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
     silence_wait: Annotated[int | None, duration(help="How long a silent holder is waited for. 0: not at all.")] = None,
+    scratch_grace: Annotated[
+        int | None, duration(help="The grace of a temporary thing that was never shared, and was released.")
+    ] = None,
     attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
@@ -111,8 +120,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         invocation.confirm(
             f"Without its brake, {name or invocation.namespace} deletes what is in use after a network cut."
         )
-    if grace_min is not None and can_ask():
-        _confirm_shorter_retention(invocation, name, grace_min)
+    effects = [] if (grace_min, scratch_grace) == (None, None) else _effects(invocation, name, grace_min, scratch_grace)
     limits = Limits(
         leases_max=leases_max,
         leases_per_holder_max=leases_per_holder_max,
@@ -125,6 +133,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         retry_delay_ms_min=retry_delay_min,
         retry_delay_ms_max=retry_delay_max,
         silence_wait_ms=silence_wait,
+        scratch_grace_ms=scratch_grace,
     )
     braking = Brake(
         enabled=brake,
@@ -139,20 +148,36 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     )
     fields = {"namespace": name or invocation.namespace, "revision": now_at}
     print_done(invocation.output, fields, "namespace", f"{fields['namespace']} is at revision {now_at}")
+    for each in effects:
+        note(each)
 
 
-def _confirm_shorter_retention(invocation: Invocation, name: str, grace_ms: int) -> None:
-    async def read(truck: Truck) -> Namespace | None:
-        with suppress(NotFound):
-            return await truck.namespaces.get(name)
-        return None
+def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None) -> list[str]:
+    """What these graces change, in sentences. At a terminal, it asks before one of them deletes what is waiting."""
+    if (known := call(invocation, lambda truck: _if_there(truck, name))) is None:
+        return []
+    old_ms, old_scratch_ms = known.cleanup.grace_ms_min or 0, known.cleanup.scratch_grace_ms
+    scratch = ("scratch grace", old_ms if old_scratch_ms is None else old_scratch_ms, scratch_ms)
+    changes = [(what, old, new) for what, old, new in (("grace", old_ms, grace_ms), scratch) if new is not None]
+    effects = [
+        f"The {what} of {known.name} changes from {format_duration(old)} to {format_duration(new)}."
+        for what, old, new in changes
+        if new != old
+    ]
+    if known.usage.orphaned and any(new < old for _, old, new in changes):
+        effects.append(f"Up to {counted(known.usage.orphaned, 'orphan')} may be cleaned at once.")
+        if can_ask():
+            invocation.confirm(" ".join(effects))
+    if old_scratch_ms is not None and scratch_ms is None and (grace_ms or 0) > old_ms:
+        again = advised(invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name)
+        effects.append(f"That unsets its scratch grace, so finished scratch waits as long. {again} sets it again.")
+    return effects
 
-    known = call(invocation, read)
-    if known is not None and known.usage.orphaned and grace_ms < (before_ms := known.cleanup.grace_ms_min or 0):
-        invocation.confirm(
-            f"The retention of {known.name} falls from {format_duration(before_ms)} to {format_duration(grace_ms)}, "
-            f"and {counted(known.usage.orphaned, 'orphan')} may be cleaned at once."
-        )
+
+async def _if_there(truck: Truck, name: str) -> Namespace | None:
+    with suppress(NotFound):
+        return await truck.namespaces.get(name)
+    return None
 
 
 @command(app, "delete", MUTATION, CONFIRMATION, examples=["garbagetruck namespace delete tenant-7 --yes"])

@@ -57,6 +57,7 @@ FLAG_OF_FIELD = {
     "cleanup.retry_delay_ms_max": "--retry-delay-max",
     "cleanup.retry_delay_ms_min": "--retry-delay-min",
     "cleanup.silence_wait_ms": "--silence-wait",
+    "cleanup.scratch_grace_ms": "--scratch-grace",
     "duration_ms": "--for",
     "from_index": "--from",
     "grace_ms": "--grace",

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
@@ -56,7 +57,7 @@ Many = list[str] | list[Lease] | list[One] | tuple[One, ...]
 """Several leases, by themselves or by id. (A `Sequence` would let a single string pass for many.)"""
 
 
-logger = logger_of("leases")
+logger, grace_logger = logger_of("leases"), logger_of("grace")
 
 
 @hiding("attach", "register_anew", "note_release")
@@ -442,6 +443,11 @@ def contains_kept_warning(lease: Lease) -> str:
     return f"{lease.resource!a} will not be cleaned, because its target contains something that was kept"
 
 
+@lru_cache
+def _warn_once(of_grace: str) -> None:
+    grace_logger.warning("%s", of_grace)
+
+
 class HeldLeases:
     """The leases acquired here, by id. References are weak, so a lease that the program drops costs nothing.
 
@@ -477,6 +483,8 @@ class HeldLeases:
             logger.info("%s; to erase it, acquire it with unkeep=True", kept_note(lease))
         if message.contains_kept:
             logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
+        if message.grace_warning:
+            _warn_once(message.grace_warning)
         self._leases[lease.id] = lease
         return lease
 
@@ -598,8 +606,9 @@ class LeaseCalls(Service):
         *,
         keep_resource: bool,
         moved_away: bool = False,
+        kept_as: bool = False,
     ) -> None:
-        options = (("keep_resource", keep_resource), ("moved_away", moved_away))
+        options = (("keep_resource", keep_resource), ("moved_away", moved_away), ("kept_as", kept_as))
         await send(self._caller, RELEASE, lease_id, timeout, options, alone=not lease_id)
 
     async def release_many(

@@ -41,7 +41,7 @@ from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
 END_WAIT_LEVEL = 10
-SILENCE_WAIT_LEVEL = 11
+SETTING_LEVELS = {"silence_wait_ms": 11, "scratch_grace_ms": 11}
 PAGE_ROWS_MAX = 1_000
 
 logger = logger_of("cleanups")
@@ -591,8 +591,9 @@ class Namespaces(Service):
         `revision`: only if the namespace has this one, else `NamespaceChanged`; 0 = whichever it has. Raises
         `InvalidArgument`.
         """
-        if cleanup and cleanup.silence_wait_ms is not None:  # an older node would ignore it
-            timeout = await self._caller.require_level(SILENCE_WAIT_LEVEL, "silence_wait_ms", timeout)
+        for setting, level in SETTING_LEVELS.items():
+            if getattr(cleanup, setting, None) is not None:  # an older node would ignore it
+                timeout = await self._caller.require_level(level, setting, timeout)
         answer = await self._caller.mutate(
             timeout,
             namespace_pb2.NamespaceServiceSetRequest,

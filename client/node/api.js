@@ -10,7 +10,8 @@ const { invalid } = require("./error");
 
 const MOMENT = /WallMs$|^(ended|renewed|orphaned|due|cleaned|since|until|embargoUntil)Ms$/;
 const RENAMED = { spec: "cleanup", cleanupOutcome: "outcome" };
-const ONLY_IN_ACQUIRES = /^Lease\.(similarResource|kept|containsKept|generation)$/; // a read would always deny them
+// A read would always deny these.
+const ONLY_IN_ACQUIRES = /^Lease\.(similarResource|kept|containsKept|generation|graceWarning)$/;
 
 const api = new protobuf.Root();
 for (const [name, types] of require("./api.json")) api.define(name, types);

@@ -3,13 +3,12 @@
 // - The program's calls take turns, so that thousands at once neither time out nor delay a heartbeat.
 "use strict";
 
-const os = require("node:os");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { port } = require("node:worker_threads").workerData;
 const { methodOf, recordOf, requestOf } = require("./api");
 const { Connection, errorOf, finalError, retryDelayMs } = require("./connection");
 const { GarbageTruckError, isDenied, isLasting } = require("./error");
-const { holderHost } = require("./host");
+const { holderHost, userName } = require("./host");
 const { shared } = require("./sharing");
 const { quotedInAscii } = require("./text");
 
@@ -18,8 +17,10 @@ const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean 
 const BATCH_ITEMS_MAX = 1000;
 const TURNS_MAX = 128; // further calls wait
 const UNWANTED_TICKET_MS = 60_000;
+const GRACE_WARNINGS_MAX = 128;
 
 const waiting = [];
+const graceWarnings = new Set();
 let turns = 0;
 let answeredAt = -Infinity;
 let timeoutMsDefault;
@@ -64,14 +65,6 @@ function* chunks(items, size = BATCH_ITEMS_MAX) {
   for (let start = 0; start < items.length; start += size) yield items.slice(start, start + size);
 }
 
-function userName() {
-  try {
-    return os.userInfo().username;
-  } catch {
-    return process.getuid(); // a container's user may have no name
-  }
-}
-
 /** `user@host`, or under a grant a name that it allows. */
 const defaultHolder = shared(async () => {
   if (holder) return holder;
@@ -105,6 +98,11 @@ async function acquire(request, timeoutMs) {
   if (!request.sessionId) request.holder ||= await defaultHolder();
   const { message, firstSent } = await call("LeaseService.Acquire", request, timeoutMs);
   if (!request.generation) warnAbout(message.lease, request);
+  const { graceWarning } = message.lease;
+  if (graceWarning && !graceWarnings.has(graceWarning) && graceWarnings.size < GRACE_WARNINGS_MAX) {
+    graceWarnings.add(graceWarning);
+    warn(graceWarning);
+  }
   return { record: message.lease, deadline: { sent: firstSent, ms: message.lease.remainingMs } };
 }
 

@@ -254,11 +254,11 @@ class Heartbeat {
     }
   }
 
-  async #sendRelease(lease, { keepResource, movedAway, timeoutMs }) {
+  async #sendRelease(lease, { keepResource, movedAway, keptAs, timeoutMs }) {
     const wasLeaving = lease.leaving;
     lease.leaving = true;
     try {
-      await call("LeaseService.Release", { leaseId: lease.record.id, keepResource, movedAway }, timeoutMs);
+      await call("LeaseService.Release", { leaseId: lease.record.id, keepResource, movedAway, keptAs }, timeoutMs);
     } catch (error) {
       lease.leaving = wasLeaving || mayHaveApplied(error);
       this.#mayCountOthers ||= mayHaveApplied(error);

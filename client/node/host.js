@@ -90,4 +90,12 @@ function machineOf(root) {
   }
 }
 
-module.exports = { HOST_FILE, ensureHostId, holderHost, hostId, machineOf };
+function userName() {
+  try {
+    return os.userInfo().username;
+  } catch {
+    return process.getuid(); // a container's user may have no name
+  }
+}
+
+module.exports = { userName, HOST_FILE, ensureHostId, holderHost, hostId, machineOf };

@@ -8,6 +8,7 @@ const { randomInt } = require("node:crypto");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
+const { userName } = require("./host");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
 const { shared } = require("./sharing");
@@ -17,6 +18,7 @@ const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
 const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the acquire
 const WARNINGS_REMEMBERED_MAX = 1024;
+const PROGRAM_CHARACTERS_MAX = 64;
 const KEEP_LEVEL = 10;
 const RETRY_MS_MAX = 1000;
 const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, so waiting may never end
@@ -31,7 +33,14 @@ const KEEP_TOO_OLD = "keepAs, and keep() without a lease, need version 0.5 on ev
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
 /** Its methods note in a `block` the `leases` that they take, also if they fail afterwards, and its owner's `lease`. */
+/** It labels the blocks that have no labels, since all blocks of a host share one holder. */
+function programName() {
+  const name = `${userName()}:${path.basename(process.argv[1] ?? "")}`;
+  return name.replace(/[^!-~]/g, "_").slice(0, PROGRAM_CHARACTERS_MAX);
+}
+
 class Leasing {
+  #program;
   /** The answers of FindFolder, each with the place that was `asked` for, and the promise of its new files' `owner`. */
   #folders = new Map();
   #findFolder = shared(async (key, location, forFolders) => {
@@ -215,7 +224,8 @@ class Leasing {
         throw new GarbageTruckError("lost", text);
       }
       try {
-        if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket });
+        const drawn = isPart && this.#liesInOpenBlock(location); // that shares the folder with nobody
+        if (resource) await this.#acquire(block, resource, { existing: true, generation, ticket, drawn });
         if (found.ticketWasUsed) emitWarning(`the ticket of ${location} ${USED_BEFORE}`);
         if (doubt) this.warnOnce(doubt, `\`use\` protects nothing at ${location}: ${doubt}`);
         return place;
@@ -233,6 +243,7 @@ class Leasing {
 
   async #acquire(block, resource, fields) {
     const { ttlMs, ...terms } = block.terms;
+    if (!Object.keys(terms.labels ?? {}).length) terms.labels = { program: (this.#program ??= programName()) };
     for (const isLast of [false, true]) {
       const { opened, blocks } = this.#sessions.get(ttlMs) ?? this.#open(ttlMs, fields.ticket);
       let session;
@@ -266,7 +277,8 @@ class Leasing {
     this.blocks.delete(block);
     const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
-    const end = (each) => leave(each, { movedAway: isMoved && each === block.lease });
+    const keptAs = Boolean(block.isCopy || block.renamedTo);
+    const end = (each) => leave(each, isMoved && each === block.lease ? { movedAway: true, keptAs } : {});
     const results = await Promise.allSettled(held.map(end));
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
     for (const result of results) if (result.status === "rejected") throw result.reason;

@@ -198,6 +198,7 @@ export interface NamespaceRecord {
     retryDelayMsMin: number;
     retryDelayMsMax: number;
     silenceWaitMs: number | null;
+    scratchGraceMs: number | null;
   };
   pause: { paused: boolean; allNamespaces: boolean; reason: string };
   brake: { enabled: boolean; holdersMin: number; share: number; windowMs: number; waitMsMax: number | null };

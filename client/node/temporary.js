@@ -205,7 +205,8 @@ class Block {
     const location = locationOf(this.place);
     this.requireThing("keep");
     if (this.isKept) return;
-    if (this.isPart) throw invalid("keep", `${location} is a part of a leased folder; keep that, or use keepAs`);
+    const remedy = isInBucket(this.place) ? "copy it to a key outside it" : "use keepAs";
+    if (this.isPart) throw invalid("keep", `${location} is a part of a leased folder; keep that, or ${remedy}`);
     this.mayRename = false;
     this.#keeping ??= (this.lease ? this.leasing.thread.beforeClose(this.#keepByLease()) : this.#keepByTarget())
       .then(() => void (this.isKept = true))

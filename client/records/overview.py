@@ -38,6 +38,7 @@ class CleanupSettings:
     retry_delay_ms_min: int | None = None
     retry_delay_ms_max: int | None = None
     silence_wait_ms: int | None = None
+    scratch_grace_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -145,6 +145,7 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (overview.Namespace, "pause_reason"): attrgetter("pause.reason"),
     (overview.Brake, "wait_ms_max"): lambda brake: brake.wait_ms_max or None,
     (overview.CleanupSettings, "silence_wait_ms"): _if_present("silence_wait_ms"),
+    (overview.CleanupSettings, "scratch_grace_ms"): _if_present("scratch_grace_ms"),
     (overview.CleanupStatus, "unknown_handlers"): lambda status: {
         each.handler: each.waiting for each in status.unknown_handlers
     },

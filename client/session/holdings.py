@@ -244,9 +244,9 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
     def note_place(self, place: Place) -> None:
         self._tracked.place = place
 
-    def note_moved_away(self) -> None:
+    def note_moved_away(self, *, kept_as: bool) -> None:
         """Have the release say that the thing's name is gone. Any thread may call it."""
-        self._tracked.moved_away = True
+        self._tracked.moved_away, self._tracked.kept_as = True, kept_as
 
     @override
     def _recreate_cm(self) -> "Block":

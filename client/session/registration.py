@@ -401,7 +401,11 @@ class Registration:
             lease_id = tracked.lease.id
             try:
                 return await self._lease_calls.release(
-                    lease_id, timeout, keep_resource=keep_resource, moved_away=tracked.moved_away
+                    lease_id,
+                    timeout,
+                    keep_resource=keep_resource,
+                    moved_away=tracked.moved_away,
+                    kept_as=tracked.kept_as,
                 )
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_recover(tracked, error, is_first=is_first):

@@ -62,6 +62,7 @@ class TrackedLease:
     leaving: bool = False
     """A release was sent, and may have been applied."""
     moved_away: bool = False
+    kept_as: bool = False
     """Its block has seen that the thing's name is gone. The release says so."""
     place: Place | None = None
     """Of a temporary thing, for the repetition of its keep."""

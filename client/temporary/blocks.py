@@ -127,7 +127,7 @@ class Temporary(ShortTracebacks, ABC):
 
     _leasing: Leasing
     _session: Session
-    _takes_over = False
+    _takes_over = _is_copy = False
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
         self._borrow, self._terms, self._ticket = borrow, terms, ""
@@ -217,7 +217,8 @@ class Temporary(ShortTracebacks, ABC):
         self._require_thing("keep")
         with self._calls.add("keep") as call:
             if self._held[-1].is_part and not self._is_kept:
-                raise invalid("keep", f"{self} is a part of a leased folder; keep that, or use keep_as")
+                remedy = "copy it to a key outside it" if places.is_in_bucket(self._entered_place()) else "use keep_as"
+                raise invalid("keep", f"{self} is a part of a leased folder; keep that, or {remedy}")
         return cast("None", self._call(call, partial(self._keep_and_look, timeout)))
 
     async def _keep_and_look(self, timeout: float | None) -> None:
@@ -260,13 +261,13 @@ class Temporary(ShortTracebacks, ABC):
     def keep_as(self, path: Location, *, mode: int | None = None, timeout: float | None = None) -> None:
         """Make it permanent under this name, and replace the file there atomically and durably.
 
-        It is renamed if this block has made it, and alone holds it. Otherwise a file is copied, and a folder is
-        refused. Without `mode` the result has the replaced file's mode, or the umask's. This waits through any outage,
-        or for `timeout`.
+        It is renamed if this block has made it on that mount, and alone holds it. Otherwise a file is copied, and a
+        folder is refused. Without `mode` the result has the replaced file's mode, or the umask's. This waits through
+        any outage, or for `timeout`.
 
         Raises `TargetInUse`, `TargetOverlaps` or `ResourceBeingCleaned` if a cleanup would delete `path`,
-        `InvalidArgument` for a bucket or another mount, `FileExistsError` if the name of a folder is taken, and
-        `LeaseLost` if the thing may have been deleted.
+        `InvalidArgument` for a bucket, or another mount outside a root, `FileExistsError` if the name of a folder is
+        taken, and `LeaseLost` if the thing may have been deleted.
         """
         self._require_open("keep_as")
         with self._calls.add("keep_as", str(path)) as call:
@@ -292,7 +293,7 @@ class Temporary(ShortTracebacks, ABC):
         if places.is_missing(self._entered_place()):  # a cleanup may have deleted it
             await self._run(self._confirm_lease(timeout))
         named = places.spelled_like(destination, typed)
-        if self._entered_place().root:  # it is on the same mount, and no root lies within another
+        if self._entered_place().root and not destination.root:  # then it is on the same mount, which hides no root
             named.mount_point = ""
         await KeepAs(
             source=self._entered_place(),
@@ -323,7 +324,7 @@ class Temporary(ShortTracebacks, ABC):
         terms = Terms(None, self._terms.ttl, self._terms.labels)
         while True:
             file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
-            file._ticket = self._ticket  # noqa: SLF001 - which admits the copy past alarms and quotas
+            file._is_copy, file._ticket = True, self._ticket  # noqa: SLF001 - which admits it past alarms and quotas
             try:
                 await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
                 break
@@ -553,7 +554,9 @@ class Temporary(ShortTracebacks, ABC):
         def note(session: Session, block: Block) -> None:
             self._session, held.block = session, block
 
-        asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._terms.labels, **fields)
+        program = self._leasing.caller.world.program
+        labels = self._terms.labels or ({"program": program} if program else {})
+        asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=labels, **fields)
         await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), note))
         held.lock = places.lock(held.place, is_part=held.is_part)
 
@@ -569,7 +572,7 @@ class Temporary(ShortTracebacks, ABC):
         thing = self._held[-1]
         may_look = not thing.is_part and may_wait()  # a disk that hangs must not stop the heartbeats
         if may_look and thing.block and places.is_name_gone(thing.place):
-            thing.block.note_moved_away()
+            thing.block.note_moved_away(kept_as=self._is_copy or bool(self._calls.renamed_to))
         # The calls are judged now, because one in another task goes on while the block is left.
         leave = partial(self._leave, self._ending(error) if self._calls or self._takes_over else None)
         if not self._is_async:
@@ -732,7 +735,8 @@ class Existing(Temporary):
             with suppress(*(ResourceNotFound, ResourceBeingCleaned) if looks_left else ()):
                 if found.resource:
                     fields = {"generation": found.generation, "ticket": self._ticket}
-                    await self._acquire(held, found.resource, existing=True, **fields)
+                    is_own = found.is_part and self._lies_in_open_block(location)  # that shares the folder with nobody
+                    await self._acquire(held, found.resource, existing=True, drawn=is_own, **fields)
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
                 if found.doubt:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import access, errors, pages, places, tickets, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
@@ -19,7 +20,7 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
 from garbagetruck.cluster.api.rights import is_reserved
 from garbagetruck.cluster.ids import ID_LENGTH, id_of
-from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Resource, Session
+from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     CloseSession,
@@ -58,6 +59,8 @@ NO_ID = "-"
 """Stands in for a denied id, so that the others keep their positions. No lease or session has it."""
 USE_SESSION = "use a session of this holder"
 
+Acquiring = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
+
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
     await _catch_up(call, (request,))
@@ -71,7 +74,7 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
         call.rights.deny(USE_SESSION, call.rights.grant.holders)
     await call.require_namespace()
     (outcome,) = await call.commit((operation,))
-    return lease_pb2.AcquireResponse(lease=_granted(call, operation, outcome))
+    return lease_pb2.AcquireResponse(lease=_granted(call, request, operation, outcome))
 
 
 async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> lease_pb2.BatchAcquireResponse:
@@ -89,7 +92,7 @@ async def batch_acquire(call: Call, request: lease_pb2.BatchAcquireRequest) -> l
     return response
 
 
-async def _catch_up(call: Call, items: Sequence[lease_pb2.AcquireRequest | lease_pb2.AcquireItem]) -> None:
+async def _catch_up(call: Call, items: Sequence[Acquiring]) -> None:
     await call.catch_up()
     if call.rights.checked and any(each.ticket and not tickets.lease_of(call, each.ticket) for each in items):
         await call.read()  # the ticket may not have reached this node yet
@@ -101,7 +104,7 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
     sessions = list({item.session_id for item in items} - {""}) if call.rights.checked else []
     foreign = {sessions[position] for position in await access.foreign(call, sessions)}
     response = lease_pb2.BatchAcquireResponse()
-    sent: list[tuple[lease_pb2.AcquireResult, AcquireLease]] = []
+    sent: list[tuple[lease_pb2.AcquireResult, AcquireLease, lease_pb2.AcquireItem]] = []
     denied: list[lease_pb2.AcquireItem] = []
     for position, item in enumerate(items):
         if position % ITEMS_PER_SLICE == 0:
@@ -111,20 +114,20 @@ async def _acquire_each(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> l
             operation = _checked_item(call, item, position)
             if operation.session_id in foreign:
                 call.rights.deny(USE_SESSION, call.rights.grant.holders)
-            sent.append((result, operation))
+            sent.append((result, operation, item))
         except CallError as error:
             result.error.CopyFrom(error.status())
             denied += [item] if _is_denial(error) else []
     if denied:
         await access.note_denied_acquires(call, denied, others_go_on=bool(sent))
-    if sent and not call.request_id and all(operation.request_id for _, operation in sent):
+    if sent and not call.request_id and all(operation.request_id for _, operation, _ in sent):
         call.request_id = sent[0][1].request_id  # the batch is safe to repeat, too
-    outcomes = await call.commit_items([operation for _, operation in sent])
-    for position, (result, operation) in enumerate(sent):
+    outcomes = await call.commit_items([operation for _, operation, _ in sent])
+    for position, (result, operation, item) in enumerate(sent):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
         try:
-            result.lease.CopyFrom(_granted(call, operation, outcomes[position]))
+            result.lease.CopyFrom(_granted(call, item, operation, outcomes[position]))
         except CallError as error:
             result.error.CopyFrom(error.status())
     return response
@@ -242,7 +245,8 @@ async def _release(
         if getattr(request, "acquire_request_ids", ()) and call.node.machine.features.comebacks:
             operation = replace(operation, unanswered=True)
     elif request.moved_away and call.node.machine.features.moved_things:
-        operation = replace(operation, moved_away=True)
+        kept_as = request.kept_as and call.node.machine.features.kept_renames
+        operation = replace(operation, moved_away=True, kept_as=kept_as)
     unsafe = await _unsafe_keeps(call, ids) if request.keep_resource and places.taken_roots(call) else None
     outcome = _with_denied(await call.submit(operation, LeasesReleased), denied)
     return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
@@ -392,7 +396,7 @@ async def _renew(call: Call, lease_ids: tuple[str, ...], ttl_ms: int) -> LeasesR
     return await _renew_once(call, RenewLeases(call.entered_ms, call.namespace, lease_ids, ttl_ms), "lease_ids")
 
 
-def _recorded(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> Sequence[CleanupSpec]:
+def _recorded(call: Call, request: Acquiring) -> Sequence[CleanupSpec]:
     """The cleanups of the generation that an acquire names. They need no handler on this node."""
     resource = call.node.machine.resource(call.namespace, request.resource) if request.generation else None
     return resource.cleanups if isinstance(resource, Resource) and resource.generation == request.generation else ()
@@ -417,7 +421,7 @@ def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Se
     return cleanup
 
 
-def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> list[CleanupSpec]:
+def _cleanups(call: Call, request: Acquiring) -> list[CleanupSpec]:
     check_count("cleanups", request.cleanups, CLEANUPS_MAX)
     found: list[CleanupSpec] = []
     recorded = _recorded(call, request)
@@ -438,9 +442,7 @@ def _cleanups(call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireI
     return found
 
 
-def _checked_acquire(
-    call: Call, request: lease_pb2.AcquireRequest | lease_pb2.AcquireItem, request_id: str
-) -> AcquireLease:
+def _checked_acquire(call: Call, request: Acquiring, request_id: str) -> AcquireLease:
     rights, generation = call.rights, request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
         generation = tickets.generation_for(call, request)
@@ -482,7 +484,7 @@ def _checked_acquire(
         unkeep_all=request.unkeep_all and features.several_keepers,
         lost_generation=request.lost_generation if features.comebacks else 0,
         ticket_id=_ticket_id(call, ticket) if (ticket := request.ticket) else "",
-        is_drawn=request.drawn and call.node.machine.was_restored_recently,
+        is_drawn=request.drawn and (features.scratch_graces or call.node.machine.was_restored_recently),
     )
     call.check(asked)
     return call.with_certificate(asked) if features.generations else _for_older_members(call, asked)
@@ -506,7 +508,7 @@ def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
     return replace(asked, renewed=False)  # the lease's first renewal shows the same
 
 
-def _granted(call: Call, operation: AcquireLease, outcome: Outcome) -> lease_pb2.Lease:
+def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: Outcome) -> lease_pb2.Lease:
     """The acquired lease; a refusal is raised as `CallError`. Neither names what the caller may not see."""
     machine, namespace, sees = call.node.machine, operation.namespace, call.rights.sees
     if isinstance(outcome, Refused):
@@ -523,7 +525,20 @@ def _granted(call: Call, operation: AcquireLease, outcome: Outcome) -> lease_pb2
     lease.generation, lease.kept, lease.contains_kept = outcome.generation, outcome.kept, outcome.contains_kept
     if (other := machine.lookalike(namespace, operation.resource, lease.fencing_token)) and sees(namespace, other):
         lease.similar_resource = other
+    if request.HasField("grace_ms") and (settings := machine.namespace(namespace)):
+        lease.grace_warning = _grace_warning(request, settings)
     return lease
+
+
+def _grace_warning(request: Acquiring, namespace: Namespace) -> str:
+    flag, least_ms = "--grace-min", namespace.cleanup.grace_ms_min
+    if request.drawn and namespace.scratch_grace_ms is not None:
+        flag, least_ms = "--scratch-grace", namespace.scratch_grace_ms
+    if request.grace_ms >= least_ms:
+        return ""
+    asked, least = format_duration(request.grace_ms), format_duration(least_ms)
+    why = f"namespace {namespace.name} waits at least {least}; only `namespace set {flag}` shortens that"
+    return f"the grace of {asked} has no effect, because {why}"
 
 
 def item_request_id(batch: str, position: int) -> str:

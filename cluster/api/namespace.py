@@ -69,7 +69,9 @@ def _message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     return namespace_pb2.Namespace(
         name=namespace.name,
         limits=namespace_pb2.NamespaceLimits(**asdict(namespace.limits)),
-        cleanup=namespace_pb2.CleanupSettings(**asdict(namespace.cleanup), silence_wait_ms=silence_wait_ms),
+        cleanup=namespace_pb2.CleanupSettings(
+            **asdict(namespace.cleanup), silence_wait_ms=silence_wait_ms, scratch_grace_ms=namespace.scratch_grace_ms
+        ),
         pause=namespace_pb2.CleanupPause(
             paused=machine.cleanups_paused or namespace.paused,
             all_namespaces=machine.cleanups_paused,
@@ -113,6 +115,7 @@ def set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, 
         given=tuple(given),
         brake_wait_ms_max=request.brake.wait_ms_max if request.brake.HasField("wait_ms_max") else None,
         silence_wait_ms=request.cleanup.silence_wait_ms if request.cleanup.HasField("silence_wait_ms") else None,
+        scratch_grace_ms=request.cleanup.scratch_grace_ms if request.cleanup.HasField("scratch_grace_ms") else None,
     )
 
 

@@ -460,7 +460,8 @@ def _complete(
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
     actor, trash_until_ms = ending.actor if ending.cause is Cause.FINISHED else "", ending.trash_until_ms
-    if resource.interrupted is None or outcome is CleanupOutcome.DELETED:
+    is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)  # its keep has the row
+    if (resource.interrupted is None and is_listed) or outcome is CleanupOutcome.DELETED:
         state.endings.append(ending)
     if resource.interrupted is not None:
         state.answers.discard(resource.key)
@@ -486,7 +487,7 @@ def _complete(
         )
         tombstone = _tombstone(state, resource, done, outcome, steps=steps, outcomes=outcomes, trash=trash)
         most = state.bounds.tombstones_max
-        if tombstone.number:
+        if tombstone.number and is_listed:
             state.deletions.keep(tombstone.number, tombstone, most)
         if is_cleaned:
             transitions.remove(state, "cleaned", resource)

@@ -2,6 +2,7 @@
 
 Endings are a result of applying an entry, and no part of the state: no digest or snapshot has them, and they wait for
 no feature level. Each cleanup of a generation ends exactly once, and every node finds the same endings in an entry.
+A target that is kept without a resource has an ending, too. It stands for that of the file which `keep_as` renames.
 """
 
 from enum import StrEnum

@@ -238,6 +238,10 @@ class Features:
     """What a restore has brought back is cleaned only at an operator's word: see `doubts`."""
     root_conflicts = Since(11)
     """The state records the roots that know another history than the log."""
+    scratch_graces = Since(11)
+    """A resource records whether only its maker has leased it. A namespace can give those a grace of their own."""
+    kept_renames = Since(11)
+    """A release can say that `keep_as` has renamed the thing. No record of deletions then lists its former name."""
 
 
 @lru_cache(maxsize=16)

@@ -314,7 +314,7 @@ def _release_one(state: State, lease_id: str, operation: ReleaseLeases) -> Refus
         for each in _unswept_others(state, lease):
             end_with_session(state, each)
     if operation.moved_away:
-        transitions.mark_moved(state, state.resources[lease.namespace, lease.resource])
+        transitions.mark_moved(state, state.resources[lease.namespace, lease.resource], kept_as=operation.kept_as)
     kept = operation.keep_resource and state.features.lease_history
     _release(state, lease, operation, EndReason.KEPT if kept else EndReason.RELEASED, keep=operation.keep_resource)
     return None

@@ -541,13 +541,17 @@ class Resource(Record, frozen=True):
     first_due_ms: int = 0
     """What `due_ms` was before a retry moved it. Feature level 10. Read it through `State.first_due_ms`."""
     drawn_in: int = 0
-    """The incarnation in which its name was drawn, if that began with a recent restore. Feature level 10."""
+    """The incarnation in which its name was drawn. Feature level 10, which records it only after a recent restore."""
     quiet_ms: int = 0
     """Its holder has died, so it goes only once it has not changed for this long. Feature level 11."""
     doubt_token: int = 0
     """The `Doubt.token` under which a holder has registered it anew. Feature level 11, like the next."""
     erased_in: int = 0
     """The incarnation in which an order to erase it has ended the doubt about it."""
+    is_scratch: bool = False
+    """It is a temporary thing, and only the program that made it has leased it. Feature level 11."""
+    kept_as: bool = False
+    """With `moved_away`: `keep_as` has renamed it. Feature level 11."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -841,6 +845,8 @@ class Namespace(Record, frozen=True):
     """How long a brake waits for missing holders. Feature level 7."""
     silence_wait_ms: int = 3_600_000
     """How long a silent session outlives its TTL. It has no effect before feature level 11."""
+    scratch_grace_ms: int | None = None
+    """It replaces `grace_ms_min` for finished scratch: see `State.grace_ms`. Feature level 11."""
 
 
 class MemberRole(StrEnum):

@@ -82,7 +82,8 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     state.emit(
         EventType.NAMESPACE_CHANGED, changed.name, holder=operation.actor, detail=sentences.revision(changed.revision)
     )
-    if changed.cleanup.grace_ms_min != namespace.cleanup.grace_ms_min and state.features.retiming:
+    graces = {(each.cleanup.grace_ms_min, each.scratch_grace_ms) for each in (namespace, changed)}
+    if len(graces) > 1 and state.features.retiming:
         resources.retime(state, Retiming(changed.name))
     if changed.silence_wait_ms < namespace.silence_wait_ms:
         overdue.reconsider(state, (each.id for each in state.overdue.values() if each.namespace == changed.name))
@@ -150,7 +151,10 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
 
 
 def _with_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
-    """The namespace at its next revision, with the given settings applied."""
+    """The namespace at its next revision. Whoever raises the grace wants time, so that unsets the scratch grace."""
+    cleanup = _overlay(namespace.cleanup, operation.cleanup, "cleanup.", operation.given)
+    if operation.scratch_grace_ms is not None or cleanup.grace_ms_min > namespace.cleanup.grace_ms_min:
+        namespace = replace(namespace, scratch_grace_ms=operation.scratch_grace_ms)
     if operation.brake_wait_ms_max is not None:
         namespace = replace(namespace, brake_wait_ms_max=operation.brake_wait_ms_max)
     if operation.silence_wait_ms is not None:
@@ -159,7 +163,7 @@ def _with_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
         namespace,
         revision=namespace.revision + 1,
         limits=_overlay(namespace.limits, operation.limits, "limits.", operation.given),
-        cleanup=_overlay(namespace.cleanup, operation.cleanup, "cleanup.", operation.given),
+        cleanup=cleanup,
         brake=_overlay(namespace.brake, operation.brake, "brake.", operation.given),
     )
 

@@ -210,6 +210,8 @@ class ReleaseLeases(Entry, frozen=True):
     """With `on_behalf`: the holder never got these leases. One may have been a comeback, which it can then repeat."""
     moved_away: bool = False
     """The holder has seen that the name of each thing is gone."""
+    kept_as: bool = False
+    """With `moved_away`: it has renamed each to a kept name."""
 
 
 class KeepTarget(Entry, frozen=True):
@@ -534,6 +536,8 @@ class SetNamespace(Entry, frozen=True):
     """None: it stays as it is."""
     silence_wait_ms: int | None = None
     """Likewise."""
+    scratch_grace_ms: int | None = None
+    """Likewise, unless `grace_ms_min` rises, which unsets it."""
 
 
 class BoundStories(OnCluster, frozen=True):

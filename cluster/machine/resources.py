@@ -244,7 +244,7 @@ def _join(state: State, operation: AcquireLease, resource: Resource, lease: Leas
     elif resource.cleanup is not None:
         asked = ()
     reads = state.features.lasting_erasures and (operation.existing or operation.cleanup is None)
-    joined = transitions.acquire(state, resource, lease, asked, operation.grace_ms, reads=reads)
+    joined = transitions.acquire(state, resource, lease, asked, operation, reads=reads)
     if resource.state is not LIVE:
         for table in state.answers, state.blocked:
             table.discard(key)
@@ -298,7 +298,9 @@ def _keep(state: State, resource: Resource, lease: Lease) -> None:
 def _orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
     is_recorded = state.features.causes and not resource.grace_ended and not endings.all_released(ends)
     grace_ms = resource.grace_ms
-    if state.features.grace_at_last_lease:
+    if resource.is_scratch:
+        grace_ms = state.grace_ms(replace(resource, leases=(), ends=ends))
+    elif state.features.grace_at_last_lease:
         grace_ms = max(grace_ms, state.namespaces.rows[resource.namespace].cleanup.grace_ms_min)
     due_ms = _grace_ends_ms(state.clock_ms, 0 if resource.grace_ended else grace_ms, ends)
     orphan = transitions.end_last_lease(

@@ -19,7 +19,7 @@ from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, Admission, ReturningTable
-from garbagetruck.cluster.machine.endings import Ending
+from garbagetruck.cluster.machine.endings import Ending, all_released
 from garbagetruck.cluster.machine.indexes import (
     Delay,
     DelayIndex,
@@ -667,7 +667,15 @@ class State:
         """The grace that counts: what clients asked for, and at least the namespace's present minimum."""
         if not self.features.retiming:
             return resource.grace_ms
-        return max(resource.grace_ms, self.namespaces[resource.namespace].cleanup.grace_ms_min)
+        namespace = self.namespaces.rows[resource.namespace]
+        if namespace.scratch_grace_ms is not None and self._is_finished_scratch(resource):
+            return max(resource.grace_ms, namespace.scratch_grace_ms)
+        return max(resource.grace_ms, namespace.cleanup.grace_ms_min)
+
+    def _is_finished_scratch(self, resource: Resource) -> bool:
+        """Whether nobody can come back for it. A restore may have lost the lease of somebody else."""
+        is_unshared = resource.is_scratch and resource.drawn_in == self.incarnation
+        return is_unshared and not resource.leases and all_released(resource.ends)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
         """Whether the resource has a cleanup and is not kept."""

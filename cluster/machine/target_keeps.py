@@ -9,7 +9,16 @@ Invariants:
 """
 
 from garbagetruck.cluster.machine import endings, keeps, lockouts, quarantine, resources, stores
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, LeaseEnds, Resource, ResourceKey
+from garbagetruck.cluster.machine.endings import End, Ending
+from garbagetruck.cluster.machine.model import (
+    TOKEN_COUNTER_BITS,
+    Cause,
+    EndReason,
+    Lease,
+    LeaseEnds,
+    Resource,
+    ResourceKey,
+)
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.outcomes import LeaseView, Reason, Refused, TargetKept
 from garbagetruck.cluster.machine.standings import ownership
@@ -38,7 +47,13 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
         return refusal
     keeps.remember_target(state, operation.namespace, operation.name, target)
     stores.note_use(state, (operation.cleanup,))
-    return TargetKept(state.next_token())
+    token = state.next_token()
+    if operation.is_destination or not found.is_kept:
+        of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder)
+        state.endings.append(
+            Ending(state.clock_ms, operation.namespace, operation.name, token, 0, *of_target, (), cause=Cause.KEPT)
+        )
+    return TargetKept(token)
 
 
 def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:

@@ -36,6 +36,7 @@ from garbagetruck.cluster.machine.model import (
     TrashTimes,
     Why,
 )
+from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
 
@@ -188,13 +189,20 @@ def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_
         created_ms=state.clock_ms,
         steps=_steps(cleanups),
         drawn_in=drawn_in,
+        is_scratch=drawn_in > 0 and state.features.scratch_graces,
     )
     state.add_resource(resource)
     return resource
 
 
 def acquire(
-    state: State, resource: Resource, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, *, reads: bool
+    state: State,
+    resource: Resource,
+    lease: Lease,
+    cleanups: tuple[CleanupSpec, ...],
+    asked: AcquireLease,
+    *,
+    reads: bool,
 ) -> Resource:
     """Add a lease. `cleanups`, if any, replace the resource's own. It keeps the longer grace.
 
@@ -206,7 +214,8 @@ def acquire(
         cleanup=cleanups[0] if cleanups else resource.cleanup,
         steps=_steps(cleanups) if cleanups else resource.steps,
         moved_away=False,
-        grace_ms=max(resource.grace_ms, grace_ms),
+        grace_ms=max(resource.grace_ms, asked.grace_ms),
+        is_scratch=resource.is_scratch and asked.is_drawn,
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,
         orphaned_ms=0,
@@ -272,9 +281,10 @@ def mark_quiet(state: State, resource: Resource, quiet_ms: int) -> None:
     _move(state, "mark_quiet", resource, replace(resource, quiet_ms=max(resource.quiet_ms, quiet_ms)), revisions=0)
 
 
-def mark_moved(state: State, resource: Resource) -> None:
+def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
     """Record that a holder saw its thing's name gone. That explains only a single cleanup. The revision stays."""
-    _move(state, "mark_moved", resource, replace(resource, moved_away=resource.steps is None), revisions=0)
+    changed = replace(resource, moved_away=resource.steps is None, kept_as=kept_as)
+    _move(state, "mark_moved", resource, changed, revisions=0)
 
 
 def change_holds(

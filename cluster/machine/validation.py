@@ -370,8 +370,8 @@ def _check_settings(operation: SetNamespace) -> None:
             _number(name, getattr(getattr(operation, section), setting), least, most)
     if operation.brake_wait_ms_max is not None:
         _number("brake.wait_ms_max", operation.brake_wait_ms_max, 1_000, GRACE_MS_MAX)
-    if operation.silence_wait_ms is not None:
-        _number("cleanup.silence_wait_ms", operation.silence_wait_ms, 0, GRACE_MS_MAX)
+    for name in ("silence_wait_ms", "scratch_grace_ms"):
+        _number(f"cleanup.{name}", getattr(operation, name) or 0, 0, GRACE_MS_MAX)
     if "brake.share" in given and not 0.0 < operation.brake.share < 1.0:
         raise _Bad("brake.share", f"is {operation.brake.share}; it must be above 0 and below 1")
 

@@ -1,11 +1,13 @@
 """New things, `use` and tickets, in Python and in Node.js, against a real node that enforces grants."""
 
+import getpass
 import re
 import shutil
 
 import garbagetruck
 from garbagetruck.base.hosts import holder_host
 from garbagetruck.base.roots import ID_FILE
+from garbagetruck.client import CleanupSettings
 from tests.end_to_end.apps import refuses
 from tests.integration.temporary.support import TICKETS, contents, goes, holders, mode_of, sent, standing
 from tests.support.waiting import until
@@ -23,6 +25,35 @@ def test_things_are_private_and_go(app, node):
         (work / "x").touch()
     refuses("^(RuntimeError|INVALID_ARGUMENT) .*only within the (`with` )?block", file.keep)
     goes(work, file)
+
+
+def test_i1_only_finished_scratch_has_the_scratch_grace(new_app, variables, admin, monkeypatch, request):
+    monkeypatch.setenv("GARBAGETRUCK_NAMESPACE", name := f"scratch-{request.node.callspec.id}")
+    admin.namespaces.set(name, cleanup=CleanupSettings(grace_ms_min=900_000, scratch_grace_ms=1))
+    with new_app("env", f"GARBAGETRUCK_NAMESPACE={name}") as app:
+        with app.temp_file() as ticketed, app.use(ticketed.hand_over("1h")) as received:
+            received.end_ticket()
+        with app.temp_dir() as shared, app.use(shared, grace=7), app.use(shared, grace=7):
+            pass
+        with app.temp_dir(grace=0.1) as finished:
+            (finished / "part").touch()
+            app.use(finished / "part").leave()
+        killed = app.temp_dir(ttl=1)
+        goes(finished)
+    with garbagetruck.connect_sync(timeout=30) as truck:
+        until(lambda: not list(truck.list_leases()))
+        assert {each.name: each.grace_ms for each in truck.resources.list()} == {
+            str(each): 900_000 for each in (ticketed, shared, killed)
+        }
+    (warning,) = app.warnings
+    assert f"the grace of 7s has no effect, because namespace {name} waits at least 15m" in warning
+
+
+def test_block_without_labels_names_its_program(app, admin):
+    with app.temp_file() as plain, app.temp_file(labels={"job": "7"}) as labelled:
+        script = "app.py" if app.is_python else "app.mjs"
+        assert admin.resources.get(str(plain)).labels == {"program": f"{getpass.getuser()}:{script}"}
+        assert admin.resources.get(str(labelled)).labels == {"job": "7"}
 
 
 def test_folder_goes_after_kill(new_app, variables):

@@ -98,6 +98,7 @@ class Lease(_message.Message):
     CONTAINS_KEPT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    GRACE_WARNING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unguessable; made by the cluster. 1 to 64 bytes of printable ASCII."""
     namespace: _builtins.str
@@ -154,6 +155,10 @@ class Lease(_message.Message):
     hour makes it a heartbeat. "ticket": see TemporaryService. Empty: the node is older than version 0.5, or the lease
     ended under such a version.
     """
+    grace_warning: _builtins.str
+    """Only in the answer to an acquire whose `grace_ms` has no effect, because the namespace's is longer: a sentence that
+    says so. A client logs each such sentence once.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the holder gave it."""
@@ -182,10 +187,11 @@ class Lease(_message.Message):
         contains_kept: _builtins.bool = ...,
         generation: _builtins.int = ...,
         kind: _builtins.str = ...,
+        grace_warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_warning", b"grace_warning", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -301,6 +307,8 @@ class AcquireRequest(_message.Message):
     drawn: _builtins.bool
     """The caller has just drawn a random name for the resource and its target, so nobody can have leased them before.
     After a restore, its cleanup then does not wait for lost leases. Never set it when you register a lease anew.
+    Once it is released, the namespace's `scratch_grace_ms` applies, unless there was a lease without this flag. So the
+    maker of a folder also sets it, with `existing`, on its further leases for files in that folder.
     """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
@@ -865,6 +873,7 @@ class ReleaseRequest(_message.Message):
     KEEP_RESOURCE_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
     MOVED_AWAY_FIELD_NUMBER: _builtins.int
+    KEPT_AS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the lease. Empty = "default"."""
     request_id: _builtins.str
@@ -885,6 +894,10 @@ class ReleaseRequest(_message.Message):
     """The holder has seen that the thing's name is gone, because a program renamed or removed it. If the cleanup then
     finds nothing, that does not count for `finds_nothing`. Without effect until every member has version 0.5.
     """
+    kept_as: _builtins.bool
+    """With `moved_away`: the holder has renamed it to a name whose keep is recorded. A cleanup that then finds nothing
+    gets no row in the history or the record of deletions. Without effect until every member has version 0.6.
+    """
     def __init__(
         self,
         *,
@@ -894,10 +907,11 @@ class ReleaseRequest(_message.Message):
         keep_resource: _builtins.bool = ...,
         on_behalf: _builtins.bool = ...,
         moved_away: _builtins.bool = ...,
+        kept_as: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "lease_id", b"lease_id", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_id", b"lease_id", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -944,6 +958,7 @@ class BatchReleaseRequest(_message.Message):
     SESSION_ID_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     MOVED_AWAY_FIELD_NUMBER: _builtins.int
+    KEPT_AS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of all leases. Empty = "default"."""
     request_id: _builtins.str
@@ -963,6 +978,8 @@ class BatchReleaseRequest(_message.Message):
     actor: _builtins.str
     """The operator's name, for the history, at most 256 bytes. A grant's name replaces it."""
     moved_away: _builtins.bool
+    """As in ReleaseRequest, for each of `lease_ids`."""
+    kept_as: _builtins.bool
     """As in ReleaseRequest, for each of `lease_ids`."""
     @_builtins.property
     def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -989,10 +1006,11 @@ class BatchReleaseRequest(_message.Message):
         session_id: _builtins.str = ...,
         actor: _builtins.str = ...,
         moved_away: _builtins.bool = ...,
+        kept_as: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "lease_ids", b"lease_ids", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_request_ids", b"acquire_request_ids", "actor", b"actor", "holder", b"holder", "keep_resource", b"keep_resource", "kept_as", b"kept_as", "lease_ids", b"lease_ids", "moved_away", b"moved_away", "namespace", b"namespace", "on_behalf", b"on_behalf", "reason", b"reason", "request_id", b"request_id", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

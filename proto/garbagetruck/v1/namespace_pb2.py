@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from garbagetruck.v1 import header_pb2 as garbagetruck_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fgarbagetruck/v1/namespace.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"\xc7\x02\n\tNamespace\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x30\n\x06limits\x18\x02 \x01(\x0b\x32 .garbagetruck.v1.NamespaceLimits\x12\x31\n\x07\x63leanup\x18\x03 \x01(\x0b\x32 .garbagetruck.v1.CleanupSettings\x12,\n\x05pause\x18\x04 \x01(\x0b\x32\x1d.garbagetruck.v1.CleanupPause\x12%\n\x05\x62rake\x18\x05 \x01(\x0b\x32\x16.garbagetruck.v1.Brake\x12\x30\n\x0b\x62rake_state\x18\x06 \x01(\x0b\x32\x1b.garbagetruck.v1.BrakeState\x12.\n\x05usage\x18\x07 \x01(\x0b\x32\x1f.garbagetruck.v1.NamespaceUsage\x12\x10\n\x08revision\x18\x08 \x01(\x03\"\xd1\x01\n\x0fNamespaceLimits\x12\x17\n\nleases_max\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\"\n\x15leases_per_holder_max\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x1a\n\rresources_max\x18\x03 \x01(\x03H\x02\x88\x01\x01\x12\x19\n\x0csessions_max\x18\x04 \x01(\x03H\x03\x88\x01\x01\x42\r\n\x0b_leases_maxB\x18\n\x16_leases_per_holder_maxB\x10\n\x0e_resources_maxB\x0f\n\r_sessions_max\"\x8b\x02\n\x0f\x43leanupSettings\x12\x19\n\x0cgrace_ms_min\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0c\x61ttempts_max\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x1f\n\x12retry_delay_ms_min\x18\x03 \x01(\x03H\x02\x88\x01\x01\x12\x1f\n\x12retry_delay_ms_max\x18\x04 \x01(\x03H\x03\x88\x01\x01\x12\x1c\n\x0fsilence_wait_ms\x18\x05 \x01(\x03H\x04\x88\x01\x01\x42\x0f\n\r_grace_ms_minB\x0f\n\r_attempts_maxB\x15\n\x13_retry_delay_ms_minB\x15\n\x13_retry_delay_ms_maxB\x12\n\x10_silence_wait_ms\"F\n\x0c\x43leanupPause\x12\x0e\n\x06paused\x18\x01 \x01(\x08\x12\x16\n\x0e\x61ll_namespaces\x18\x02 \x01(\x08\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xc1\x01\n\x05\x42rake\x12\x14\n\x07\x65nabled\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x18\n\x0bholders_min\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x12\n\x05share\x18\x03 \x01(\x01H\x02\x88\x01\x01\x12\x16\n\twindow_ms\x18\x04 \x01(\x03H\x03\x88\x01\x01\x12\x18\n\x0bwait_ms_max\x18\x05 \x01(\x03H\x04\x88\x01\x01\x42\n\n\x08_enabledB\x0e\n\x0c_holders_minB\x08\n\x06_shareB\x0c\n\n_window_msB\x0e\n\x0c_wait_ms_max\"i\n\nBrakeState\x12\x0f\n\x07\x65ngaged\x18\x01 \x01(\x08\x12\x10\n\x08since_ms\x18\x02 \x01(\x03\x12\x17\n\x0fmissing_holders\x18\x03 \x01(\x03\x12\x0f\n\x07holders\x18\x04 \x01(\x03\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\xab\x01\n\x0eNamespaceUsage\x12\x0e\n\x06leases\x18\x01 \x01(\x03\x12\x10\n\x08sessions\x18\x02 \x01(\x03\x12\x11\n\tresources\x18\x03 \x01(\x03\x12\x0f\n\x07holders\x18\x04 \x01(\x03\x12\x10\n\x08orphaned\x18\x05 \x01(\x03\x12\x0b\n\x03\x64ue\x18\x06 \x01(\x03\x12\x0f\n\x07\x63laimed\x18\x07 \x01(\x03\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\x08 \x01(\x03\x12\r\n\x05keeps\x18\t \x01(\x03\"{\n\x1bNamespaceServiceListRequest\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"\x98\x01\n\x1cNamespaceServiceListResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12.\n\nnamespaces\x18\x02 \x03(\x0b\x32\x1a.garbagetruck.v1.Namespace\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"f\n\x1aNamespaceServiceGetRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\"}\n\x1bNamespaceServiceGetResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12-\n\tnamespace\x18\x02 \x01(\x0b\x32\x1a.garbagetruck.v1.Namespace\"\xe1\x01\n\x1aNamespaceServiceSetRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x30\n\x06limits\x18\x03 \x01(\x0b\x32 .garbagetruck.v1.NamespaceLimits\x12\x31\n\x07\x63leanup\x18\x04 \x01(\x0b\x32 .garbagetruck.v1.CleanupSettings\x12%\n\x05\x62rake\x18\x05 \x01(\x0b\x32\x16.garbagetruck.v1.Brake\x12\x10\n\x08revision\x18\x06 \x01(\x03\"`\n\x1bNamespaceServiceSetResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x10\n\x08revision\x18\x02 \x01(\x03\"F\n\x1dNamespaceServiceDeleteRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"Q\n\x1eNamespaceServiceDeleteResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader2\xa6\x03\n\x10NamespaceService\x12\x63\n\x04List\x12,.garbagetruck.v1.NamespaceServiceListRequest\x1a-.garbagetruck.v1.NamespaceServiceListResponse\x12`\n\x03Get\x12+.garbagetruck.v1.NamespaceServiceGetRequest\x1a,.garbagetruck.v1.NamespaceServiceGetResponse\x12`\n\x03Set\x12+.garbagetruck.v1.NamespaceServiceSetRequest\x1a,.garbagetruck.v1.NamespaceServiceSetResponse\x12i\n\x06\x44\x65lete\x12..garbagetruck.v1.NamespaceServiceDeleteRequest\x1a/.garbagetruck.v1.NamespaceServiceDeleteResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fgarbagetruck/v1/namespace.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"\xc7\x02\n\tNamespace\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x30\n\x06limits\x18\x02 \x01(\x0b\x32 .garbagetruck.v1.NamespaceLimits\x12\x31\n\x07\x63leanup\x18\x03 \x01(\x0b\x32 .garbagetruck.v1.CleanupSettings\x12,\n\x05pause\x18\x04 \x01(\x0b\x32\x1d.garbagetruck.v1.CleanupPause\x12%\n\x05\x62rake\x18\x05 \x01(\x0b\x32\x16.garbagetruck.v1.Brake\x12\x30\n\x0b\x62rake_state\x18\x06 \x01(\x0b\x32\x1b.garbagetruck.v1.BrakeState\x12.\n\x05usage\x18\x07 \x01(\x0b\x32\x1f.garbagetruck.v1.NamespaceUsage\x12\x10\n\x08revision\x18\x08 \x01(\x03\"\xd1\x01\n\x0fNamespaceLimits\x12\x17\n\nleases_max\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\"\n\x15leases_per_holder_max\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x1a\n\rresources_max\x18\x03 \x01(\x03H\x02\x88\x01\x01\x12\x19\n\x0csessions_max\x18\x04 \x01(\x03H\x03\x88\x01\x01\x42\r\n\x0b_leases_maxB\x18\n\x16_leases_per_holder_maxB\x10\n\x0e_resources_maxB\x0f\n\r_sessions_max\"\xbf\x02\n\x0f\x43leanupSettings\x12\x19\n\x0cgrace_ms_min\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0c\x61ttempts_max\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x1f\n\x12retry_delay_ms_min\x18\x03 \x01(\x03H\x02\x88\x01\x01\x12\x1f\n\x12retry_delay_ms_max\x18\x04 \x01(\x03H\x03\x88\x01\x01\x12\x1c\n\x0fsilence_wait_ms\x18\x05 \x01(\x03H\x04\x88\x01\x01\x12\x1d\n\x10scratch_grace_ms\x18\x06 \x01(\x03H\x05\x88\x01\x01\x42\x0f\n\r_grace_ms_minB\x0f\n\r_attempts_maxB\x15\n\x13_retry_delay_ms_minB\x15\n\x13_retry_delay_ms_maxB\x12\n\x10_silence_wait_msB\x13\n\x11_scratch_grace_ms\"F\n\x0c\x43leanupPause\x12\x0e\n\x06paused\x18\x01 \x01(\x08\x12\x16\n\x0e\x61ll_namespaces\x18\x02 \x01(\x08\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xc1\x01\n\x05\x42rake\x12\x14\n\x07\x65nabled\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x18\n\x0bholders_min\x18\x02 \x01(\x03H\x01\x88\x01\x01\x12\x12\n\x05share\x18\x03 \x01(\x01H\x02\x88\x01\x01\x12\x16\n\twindow_ms\x18\x04 \x01(\x03H\x03\x88\x01\x01\x12\x18\n\x0bwait_ms_max\x18\x05 \x01(\x03H\x04\x88\x01\x01\x42\n\n\x08_enabledB\x0e\n\x0c_holders_minB\x08\n\x06_shareB\x0c\n\n_window_msB\x0e\n\x0c_wait_ms_max\"i\n\nBrakeState\x12\x0f\n\x07\x65ngaged\x18\x01 \x01(\x08\x12\x10\n\x08since_ms\x18\x02 \x01(\x03\x12\x17\n\x0fmissing_holders\x18\x03 \x01(\x03\x12\x0f\n\x07holders\x18\x04 \x01(\x03\x12\x0e\n\x06reason\x18\x05 \x01(\t\"\xab\x01\n\x0eNamespaceUsage\x12\x0e\n\x06leases\x18\x01 \x01(\x03\x12\x10\n\x08sessions\x18\x02 \x01(\x03\x12\x11\n\tresources\x18\x03 \x01(\x03\x12\x0f\n\x07holders\x18\x04 \x01(\x03\x12\x10\n\x08orphaned\x18\x05 \x01(\x03\x12\x0b\n\x03\x64ue\x18\x06 \x01(\x03\x12\x0f\n\x07\x63laimed\x18\x07 \x01(\x03\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\x08 \x01(\x03\x12\r\n\x05keeps\x18\t \x01(\x03\"{\n\x1bNamespaceServiceListRequest\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\"\x98\x01\n\x1cNamespaceServiceListResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12.\n\nnamespaces\x18\x02 \x03(\x0b\x32\x1a.garbagetruck.v1.Namespace\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"f\n\x1aNamespaceServiceGetRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x35\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32 .garbagetruck.v1.ReadConsistency\"}\n\x1bNamespaceServiceGetResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12-\n\tnamespace\x18\x02 \x01(\x0b\x32\x1a.garbagetruck.v1.Namespace\"\xe1\x01\n\x1aNamespaceServiceSetRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x30\n\x06limits\x18\x03 \x01(\x0b\x32 .garbagetruck.v1.NamespaceLimits\x12\x31\n\x07\x63leanup\x18\x04 \x01(\x0b\x32 .garbagetruck.v1.CleanupSettings\x12%\n\x05\x62rake\x18\x05 \x01(\x0b\x32\x16.garbagetruck.v1.Brake\x12\x10\n\x08revision\x18\x06 \x01(\x03\"`\n\x1bNamespaceServiceSetResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x10\n\x08revision\x18\x02 \x01(\x03\"F\n\x1dNamespaceServiceDeleteRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"Q\n\x1eNamespaceServiceDeleteResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader2\xa6\x03\n\x10NamespaceService\x12\x63\n\x04List\x12,.garbagetruck.v1.NamespaceServiceListRequest\x1a-.garbagetruck.v1.NamespaceServiceListResponse\x12`\n\x03Get\x12+.garbagetruck.v1.NamespaceServiceGetRequest\x1a,.garbagetruck.v1.NamespaceServiceGetResponse\x12`\n\x03Set\x12+.garbagetruck.v1.NamespaceServiceSetRequest\x1a,.garbagetruck.v1.NamespaceServiceSetResponse\x12i\n\x06\x44\x65lete\x12..garbagetruck.v1.NamespaceServiceDeleteRequest\x1a/.garbagetruck.v1.NamespaceServiceDeleteResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -28,31 +28,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NAMESPACELIMITS']._serialized_start=413
   _globals['_NAMESPACELIMITS']._serialized_end=622
   _globals['_CLEANUPSETTINGS']._serialized_start=625
-  _globals['_CLEANUPSETTINGS']._serialized_end=892
-  _globals['_CLEANUPPAUSE']._serialized_start=894
-  _globals['_CLEANUPPAUSE']._serialized_end=964
-  _globals['_BRAKE']._serialized_start=967
-  _globals['_BRAKE']._serialized_end=1160
-  _globals['_BRAKESTATE']._serialized_start=1162
-  _globals['_BRAKESTATE']._serialized_end=1267
-  _globals['_NAMESPACEUSAGE']._serialized_start=1270
-  _globals['_NAMESPACEUSAGE']._serialized_end=1441
-  _globals['_NAMESPACESERVICELISTREQUEST']._serialized_start=1443
-  _globals['_NAMESPACESERVICELISTREQUEST']._serialized_end=1566
-  _globals['_NAMESPACESERVICELISTRESPONSE']._serialized_start=1569
-  _globals['_NAMESPACESERVICELISTRESPONSE']._serialized_end=1721
-  _globals['_NAMESPACESERVICEGETREQUEST']._serialized_start=1723
-  _globals['_NAMESPACESERVICEGETREQUEST']._serialized_end=1825
-  _globals['_NAMESPACESERVICEGETRESPONSE']._serialized_start=1827
-  _globals['_NAMESPACESERVICEGETRESPONSE']._serialized_end=1952
-  _globals['_NAMESPACESERVICESETREQUEST']._serialized_start=1955
-  _globals['_NAMESPACESERVICESETREQUEST']._serialized_end=2180
-  _globals['_NAMESPACESERVICESETRESPONSE']._serialized_start=2182
-  _globals['_NAMESPACESERVICESETRESPONSE']._serialized_end=2278
-  _globals['_NAMESPACESERVICEDELETEREQUEST']._serialized_start=2280
-  _globals['_NAMESPACESERVICEDELETEREQUEST']._serialized_end=2350
-  _globals['_NAMESPACESERVICEDELETERESPONSE']._serialized_start=2352
-  _globals['_NAMESPACESERVICEDELETERESPONSE']._serialized_end=2433
-  _globals['_NAMESPACESERVICE']._serialized_start=2436
-  _globals['_NAMESPACESERVICE']._serialized_end=2858
+  _globals['_CLEANUPSETTINGS']._serialized_end=944
+  _globals['_CLEANUPPAUSE']._serialized_start=946
+  _globals['_CLEANUPPAUSE']._serialized_end=1016
+  _globals['_BRAKE']._serialized_start=1019
+  _globals['_BRAKE']._serialized_end=1212
+  _globals['_BRAKESTATE']._serialized_start=1214
+  _globals['_BRAKESTATE']._serialized_end=1319
+  _globals['_NAMESPACEUSAGE']._serialized_start=1322
+  _globals['_NAMESPACEUSAGE']._serialized_end=1493
+  _globals['_NAMESPACESERVICELISTREQUEST']._serialized_start=1495
+  _globals['_NAMESPACESERVICELISTREQUEST']._serialized_end=1618
+  _globals['_NAMESPACESERVICELISTRESPONSE']._serialized_start=1621
+  _globals['_NAMESPACESERVICELISTRESPONSE']._serialized_end=1773
+  _globals['_NAMESPACESERVICEGETREQUEST']._serialized_start=1775
+  _globals['_NAMESPACESERVICEGETREQUEST']._serialized_end=1877
+  _globals['_NAMESPACESERVICEGETRESPONSE']._serialized_start=1879
+  _globals['_NAMESPACESERVICEGETRESPONSE']._serialized_end=2004
+  _globals['_NAMESPACESERVICESETREQUEST']._serialized_start=2007
+  _globals['_NAMESPACESERVICESETREQUEST']._serialized_end=2232
+  _globals['_NAMESPACESERVICESETRESPONSE']._serialized_start=2234
+  _globals['_NAMESPACESERVICESETRESPONSE']._serialized_end=2330
+  _globals['_NAMESPACESERVICEDELETEREQUEST']._serialized_start=2332
+  _globals['_NAMESPACESERVICEDELETEREQUEST']._serialized_end=2402
+  _globals['_NAMESPACESERVICEDELETERESPONSE']._serialized_start=2404
+  _globals['_NAMESPACESERVICEDELETERESPONSE']._serialized_end=2485
+  _globals['_NAMESPACESERVICE']._serialized_start=2488
+  _globals['_NAMESPACESERVICE']._serialized_end=2910
 # @@protoc_insertion_point(module_scope)

@@ -143,6 +143,7 @@ class CleanupSettings(_message.Message):
     RETRY_DELAY_MS_MIN_FIELD_NUMBER: _builtins.int
     RETRY_DELAY_MS_MAX_FIELD_NUMBER: _builtins.int
     SILENCE_WAIT_MS_FIELD_NUMBER: _builtins.int
+    SCRATCH_GRACE_MS_FIELD_NUMBER: _builtins.int
     grace_ms_min: _builtins.int
     """The least time that a resource is left alone after its last lease, in milliseconds, 0 to 31,536,000,000 (a year).
     Default 2,000.
@@ -163,6 +164,11 @@ class CleanupSettings(_message.Message):
     """How long a session that has had a stream outlives its TTL, unless that stream's close has shown an exit. In
     milliseconds, 0 to 31,536,000,000 (a year). Default 3,600,000 (an hour). Needs version 0.6 on every node.
     """
+    scratch_grace_ms: _builtins.int
+    """It replaces `grace_ms_min` for a temporary thing that only its maker has leased, once that has released it. In
+    milliseconds, 0 to 31,536,000,000 (a year). It is absent by default, and after a request that raises `grace_ms_min`
+    without giving it again. Needs version 0.6 on every node.
+    """
     def __init__(
         self,
         *,
@@ -171,10 +177,11 @@ class CleanupSettings(_message.Message):
         retry_delay_ms_min: _builtins.int | None = ...,
         retry_delay_ms_max: _builtins.int | None = ...,
         silence_wait_ms: _builtins.int | None = ...,
+        scratch_grace_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "_silence_wait_ms", b"_silence_wait_ms", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min", "silence_wait_ms", b"silence_wait_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "_scratch_grace_ms", b"_scratch_grace_ms", "_silence_wait_ms", b"_silence_wait_ms", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min", "scratch_grace_ms", b"scratch_grace_ms", "silence_wait_ms", b"silence_wait_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "_silence_wait_ms", b"_silence_wait_ms", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min", "silence_wait_ms", b"silence_wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_grace_ms_min", b"_grace_ms_min", "_retry_delay_ms_max", b"_retry_delay_ms_max", "_retry_delay_ms_min", b"_retry_delay_ms_min", "_scratch_grace_ms", b"_scratch_grace_ms", "_silence_wait_ms", b"_silence_wait_ms", "attempts_max", b"attempts_max", "grace_ms_min", b"grace_ms_min", "retry_delay_ms_max", b"retry_delay_ms_max", "retry_delay_ms_min", b"retry_delay_ms_min", "scratch_grace_ms", b"scratch_grace_ms", "silence_wait_ms", b"silence_wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempts_max: _TypeAlias = _typing.Literal["attempts_max"]  # noqa: Y015
     _WhichOneofArgType__attempts_max: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max"]  # noqa: Y015
@@ -184,6 +191,8 @@ class CleanupSettings(_message.Message):
     _WhichOneofArgType__retry_delay_ms_max: _TypeAlias = _typing.Literal["_retry_delay_ms_max", b"_retry_delay_ms_max"]  # noqa: Y015
     _WhichOneofReturnType__retry_delay_ms_min: _TypeAlias = _typing.Literal["retry_delay_ms_min"]  # noqa: Y015
     _WhichOneofArgType__retry_delay_ms_min: _TypeAlias = _typing.Literal["_retry_delay_ms_min", b"_retry_delay_ms_min"]  # noqa: Y015
+    _WhichOneofReturnType__scratch_grace_ms: _TypeAlias = _typing.Literal["scratch_grace_ms"]  # noqa: Y015
+    _WhichOneofArgType__scratch_grace_ms: _TypeAlias = _typing.Literal["_scratch_grace_ms", b"_scratch_grace_ms"]  # noqa: Y015
     _WhichOneofReturnType__silence_wait_ms: _TypeAlias = _typing.Literal["silence_wait_ms"]  # noqa: Y015
     _WhichOneofArgType__silence_wait_ms: _TypeAlias = _typing.Literal["_silence_wait_ms", b"_silence_wait_ms"]  # noqa: Y015
     @_typing.overload
@@ -194,6 +203,8 @@ class CleanupSettings(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retry_delay_ms_max) -> _WhichOneofReturnType__retry_delay_ms_max | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__retry_delay_ms_min) -> _WhichOneofReturnType__retry_delay_ms_min | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scratch_grace_ms) -> _WhichOneofReturnType__scratch_grace_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__silence_wait_ms) -> _WhichOneofReturnType__silence_wait_ms | None: ...
 

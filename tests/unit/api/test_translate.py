@@ -25,7 +25,7 @@ from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2, resource_pb2
     ],
 )
 def test_setting_fields_match_proto_with_presence(record: type[msgspec.Struct], message: type[Message]) -> None:
-    later = {"wait_ms_max", "silence_wait_ms"}  # a nested record cannot grow
+    later = {"wait_ms_max", "silence_wait_ms", "scratch_grace_ms"}  # a nested record cannot grow
     assert {field.name for field in message.DESCRIPTOR.fields} - later == set(record.__struct_fields__)
     assert all(field.has_presence for field in message.DESCRIPTOR.fields)
 

@@ -47,6 +47,28 @@ async def test_lowering_grace_min_asks_at_terminal(api, monkeypatch):
     await output_of(api, "namespace set --grace-min 21d")
 
 
+async def test_namespace_set_says_what_a_grace_changes(api):
+    await output_of(api, "namespace set --grace-min 1h")
+    await unused(api, "a")
+    assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] is None
+    said = await output_of(api, "namespace set --grace-min 30m --scratch-grace 10s")
+    assert "from 1h to 30m.\nThe scratch grace of default changes from 1h to 10s.\nUp to 1 orphan may be" in said
+    assert (await output_of(api, "namespace get -o wide")).split()[-1] == "10s"
+
+    said = await output_of(api, "namespace set --grace-min 2h")
+    assert ("unsets its scratch grace" in said, "orphan" in said) == (True, False)
+    assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] is None
+    await output_of(api, said.split("`")[1].removeprefix("garbagetruck "))
+    assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] == 10_000
+    assert "--scratch-grace" in await output_of(api, "namespace set --scratch-grace 400d", 1)
+
+
+async def test_command_warns_of_a_grace_without_effect(api):
+    await output_of(api, "namespace set --grace-min 17m")
+    assert "Warning: the grace of 0s has no effect" in await output_of(api, "lease acquire a --ttl 1m --grace 0s")
+    assert "Warning" not in await output_of(api, "lease acquire b --ttl 1m --grace 17m")
+
+
 async def test_cleanup_now_ends_grace_of_chosen_orphans(api):
     for name in ("users/17/a", "users/17/b", "users/170/a"):
         await unused(api, name, "--grace 1d")

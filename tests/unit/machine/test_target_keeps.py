@@ -1,8 +1,9 @@
 """A target is kept without a lease, and is never temporary on the way (I14)."""
 
 import pytest
+from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import ResourceState, Succession
+from garbagetruck.cluster.machine.model import ReportResult, ResourceState, Succession
 from garbagetruck.cluster.machine.operations import KeepTarget
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, TargetKept
 from garbagetruck.cluster.machine.restoring import begin_incarnation
@@ -29,6 +30,25 @@ def test_i14_untracked_target_is_kept_without_a_resource(log):
     assert log.machine.summary().resources == 0
     assert abandon(log, "folder", file("d")).contains_kept
     assert log.resource("folder").state is ResourceState.ORPHANED
+
+
+def test_i13_history_has_each_keep_of_a_target(log):
+    def endings(**more):
+        asked = KeepTarget(log.at_ms, log.namespace, "h", "/a", file("a"), 0, **more)
+        return [(each.resource, each.target, each.outcome, each.last_holder) for each in log.write(asked).endings]
+
+    assert endings() == endings(is_destination=True) == [("/a", "file:/a", "kept", "h")]
+    assert endings() == [], "it was kept already, and nothing has replaced it"
+
+
+@pytest.mark.parametrize(
+    ("kept_as", "result", "rows"),
+    [(True, ReportResult.ALREADY_GONE, 0), (True, ReportResult.DONE, 1), (False, ReportResult.ALREADY_GONE, 1)],
+)
+def test_i13_name_that_keep_as_has_left_is_listed_only_if_something_was_deleted(log, kept_as, result, rows):
+    log.one(replace(log.releasing(log.lease(cleanup=file("r")).id), moved_away=True, kept_as=kept_as))
+    endings = log.write(log.reporting(log.claim().token, result)).endings
+    assert len(endings) == len(state_of(log.machine).deletions) == rows
 
 
 @pytest.mark.parametrize("life", [acquire, abandon])

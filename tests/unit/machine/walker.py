@@ -278,6 +278,7 @@ class Walker:
             return replace(asked, is_ticket=not ticket_id, ticket_id=ticket_id)
         if self.rng.random() < 0.1:
             return replace(asked, generation=self.rng.choice((seen.generation, 1)) if seen is not None else 1)
+        asked = self.or_newer(asked, is_drawn=True)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
     def note_refusal(self) -> Operation:
@@ -299,7 +300,9 @@ class Walker:
 
     def release(self) -> Operation:
         asked = ReleaseLeases(self.at_ms, *self.some_leases(), self.rng.random() < 0.3)
-        return self.or_newer(asked, **{"moved_away" if len(asked.lease_ids) == 2 else "on_behalf": True})
+        if len(asked.lease_ids) == 2:
+            return self.or_newer(self.or_newer(asked, moved_away=True), moved_away=True, kept_as=True)
+        return self.or_newer(asked, on_behalf=True)
 
     def release_holder(self) -> Operation:
         return ReleaseHolder(
@@ -471,6 +474,7 @@ class Walker:
         braking, revision = self.rng.choice((BRAKE, BRAKE, NO_BRAKE)), self.rng.choice((0, 0, 0, 2))
         given = self.rng.choice((None, None, (), ("cleanup.grace_ms_min",), ("brake.enabled", "limits.leases_max")))
         asked = SetNamespace(self.at_ms, name, self.request_id(), "op", LIMITS, cleanup, braking, revision, given)
+        asked = self.or_newer(asked, scratch_grace_ms=self.rng.choice((0, 500)))
         return self.or_newer(self.or_newer(asked, brake_wait_ms_max=5_000), silence_wait_ms=self.rng.choice((0, 3_000)))
 
     def set_bounds(self) -> Operation:
