@@ -228,11 +228,12 @@ export interface Temporary {
   keep(options?: CallOptions): Promise<void>;
   /**
    * Make it permanent under this name, and replace the file there atomically and durably. It is renamed if this block
-   * has made it, and alone holds it. Otherwise a file is copied, and a folder is refused. It waits through any outage,
-   * or for `timeoutMs`. Later calls of the block wait for it.
+   * has made it on that mount, and alone holds it. Otherwise a file is copied, and a folder is refused. It waits
+   * through any outage, or for `timeoutMs`. Later calls of the block wait for it.
    *
    * Rejects with TARGET_IN_USE, TARGET_OVERLAPS or RESOURCE_BEING_CLEANED if a cleanup would delete `path`, with
-   * INVALID_ARGUMENT for a bucket or another mount, and with the `code` EEXIST if the name of a folder is taken.
+   * INVALID_ARGUMENT for a bucket, or another mount outside a root, and with the `code` EEXIST if the name of a folder
+   * is taken.
    */
   keepAs(path: Location, options?: KeepAsOptions): Promise<void>;
   /**

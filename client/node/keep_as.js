@@ -2,8 +2,8 @@
 // It agrees with client/temporary/keep_as.py and results.py.
 //
 // 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
-// 2. A thing that this block has made, and alone claims, is renamed. Any other file is copied into a `tempFile`, which
-//    is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
+// 2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
+//    `tempFile`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
 //
 // Whatever has not got its name yet has a lease, so nothing else is left. A result never is a hard link, because a
 // program that writes to the temporary name would then change the kept file.
@@ -35,8 +35,8 @@ const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${fi
 const taken = (file) => systemError("EEXIST", "exists, and a folder needs a free name; choose another", file);
 
 function otherMount(source, destination) {
-  const problem = `${destination} is on another mount than ${source}, so it cannot be replaced in one step`;
-  return invalid("path", `${problem}; make the temporary thing in a root on that mount, with \`dir\``);
+  const problem = `${destination} is on another mount than ${source}; only a file can be copied, into a root`;
+  return invalid("path", `${problem}. Make the temporary thing in a root on that mount, with \`dir\``);
 }
 
 function sharedFolder(source) {
@@ -60,15 +60,18 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   const isFolder = found.isDirectory();
   if (!isFolder && !found.isFile()) throw invalid("keepAs", `${source} is no file or folder; keep() it where it is`);
   if (!isFolder && /[/\\]$/.test(typed)) throw invalid("path", `${typed} names a folder; name the file, too`);
-  await checkDestination(source, destination, isFolder);
-  const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
+  const isNear = await canRename(source, destination);
+  const isInReach = isNear || (!isFolder && place.root && (await isFolderNear(place.root, destination)));
+  if (!isInReach) throw otherMount(source, destination);
+  await checkDestination(destination, isFolder);
+  const isAlone = (await block.isAlone(timeoutMs)) && isNear && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
   const file = await block.leasing.thread.run("fileBeingWritten", [source]);
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
   const broken = isFolder && (await linkProblem(block, timeoutMs, false));
   if (broken) throw invalid("keepAs", broken);
   const named = await places.spelledLike(place, typed);
-  if (block.place.root) named.mountPoint = ""; // it is on the same mount, and no root lies within another
+  if (block.place.root && !place.root) named.mountPoint = ""; // then it is on the same mount, which hides no root
   const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
   const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
   const problem = foreign || (await places.sightProblem(kept.place, place));
@@ -77,11 +80,10 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   // The disk may take long, so the cluster is asked again right before the rename.
   if (isAlone && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
   else if (isFolder) throw sharedFolder(source);
-  else await copy(block, place, mode, timeoutMs);
+  else await copy(block, place, isNear ? process.env.GARBAGETRUCK_DIR : place.root, mode, timeoutMs);
 }
 
-async function checkDestination(source, destination, isFolder) {
-  if (!(await canRename(source, destination))) throw otherMount(source, destination);
+async function checkDestination(destination, isFolder) {
   await fs.access((await nearest(path.dirname(destination))).file, fs.constants.W_OK);
   if (isFolder && (await places.isThere(destination))) throw taken(destination);
   const found = await fs.stat(destination).catch(ignoring("ENOENT"));
@@ -138,24 +140,27 @@ async function linkProblem({ leasing, place }, timeoutMs, stays) {
   }
 }
 
+const isFolderNear = (dir, file) => !dir.startsWith(places.BUCKET_SCHEME) && canRename(path.resolve(dir, "_"), file);
+
 async function canRename(...files) {
   const [one, other] = await Promise.all(files.map((each) => nearest(path.dirname(each))));
   const [from, to] = await Promise.all(files.map(places.realName));
   return one.dev === other.dev && isOnSameMount(from, to);
 }
 
-/** Into the first folder on the destination's mount in which this program may make a `tempFile`. */
-async function copy(block, place, mode, timeoutMs) {
+/**
+ * Into the first folder on the destination's mount in which this program may make a `tempFile`. `usual` is a root, or
+ * the default. The copy's resource outlasts its rename, so in the destination's folder it would block its erasure.
+ */
+async function copy(block, place, usual, mode, timeoutMs) {
   const { leasing, place: own } = block;
   const [source, destination] = [own, place].map(locationOf);
   const inRoots = [place.root && path.dirname(destination), own.root && path.dirname(source), own.root];
   const problems = [];
-  // The default is first, because the copy's resource outlasts its rename, and would block an erasure around it.
-  const usual = process.env.GARBAGETRUCK_DIR;
   for (const dir of new Set([usual, ...inRoots.filter(Boolean)])) {
-    if (dir?.startsWith(places.BUCKET_SCHEME)) continue;
+    if (dir && !(await isFolderNear(dir, destination))) continue;
     // The ticket admits the copy past alarms and quotas.
-    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [], ticket: block.ticket };
+    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [], ticket: block.ticket, isCopy: true };
     try {
       const make = () => leasing.make(inner, dir, { prefix: ".", isFolder: false });
       const made = await leasing.patiently(make, timeoutMs).catch((error) => {

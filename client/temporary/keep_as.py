@@ -1,8 +1,8 @@
 """The steps of `keep_as`. A program that is killed between any two leaves the old or the new content at the name.
 
 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
-2. A thing that this block has made, and alone claims, is renamed. Any other file is copied into a `temp_file`, which is
-   renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
+2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
+   `temp_file`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
 
 Whatever has not got its name yet has a lease, so nothing else is left.
 """
@@ -47,8 +47,11 @@ class KeepAs:
         is_folder = stat.S_ISDIR(kind := source.stat().st_mode)
         if not (is_folder or stat.S_ISREG(kind)):
             raise invalid("keep_as", f"{source} is neither a file nor a folder; write its content into a temp_file")
-        results.check_destination(source, destination, is_folder=is_folder)
-        is_alone = await self.is_alone() and not source.is_symlink()
+        is_near, root = results.is_on_same_mount(source, destination), self.destination.root
+        if not is_near and (is_folder or not (root and _is_near(root, destination))):
+            raise results.other_mount(source, destination)
+        results.check_destination(destination, is_folder=is_folder)
+        is_alone = await self.is_alone() and is_near and not source.is_symlink()
         if is_folder and not is_alone:
             raise _shared_folder(source)
         for file in (await self.open_files()).values():
@@ -66,7 +69,7 @@ class KeepAs:
         elif is_folder:
             raise _shared_folder(source)
         else:
-            await self._copy(source)
+            await self._copy(source, None if is_near else root)
 
     async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
         self.require_lease()
@@ -74,13 +77,17 @@ class KeepAs:
         note()
         await self.on_disk(results.sync, *folders)
 
-    async def _copy(self, source: Path) -> None:
-        """Into the first folder on the destination's mount in which this program may make a `temp_file`."""
+    async def _copy(self, source: Path, first: str | None) -> None:
+        """Into the first folder on the destination's mount in which this program may make a `temp_file`.
+
+        `first` is a root, or None for the default. The copy's resource outlasts its rename, so in the destination's
+        own folder it would block an erasure of that.
+        """
         destination, problems = places.path_of(self.destination), []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
-        # The default is first, because the copy's resource outlasts its rename, and would block an erasure around it.
-        default = [] if os.environ.get("GARBAGETRUCK_DIR", "").startswith(BUCKET_SCHEME) else [None]
-        for folder in (*default, *dict.fromkeys(str(each) for each in in_roots if each)):
+        for folder in dict.fromkeys((first, *(str(each) for each in in_roots if each))):
+            if (known := folder or os.environ.get("GARBAGETRUCK_DIR")) and not _is_near(known, destination):
+                continue
             async with AsyncExitStack() as stack:
                 try:
                     copy = await stack.enter_async_context(self.temp_file(folder))
@@ -95,6 +102,10 @@ class KeepAs:
                     return await self._rename(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))
+
+
+def _is_near(folder: str, destination: Path) -> bool:
+    return not folder.startswith(BUCKET_SCHEME) and results.is_on_same_mount(Path(folder, "_"), destination)
 
 
 def _shared_folder(source: Path) -> InvalidArgument:

@@ -29,9 +29,7 @@ BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 LOOK_ENTRIES_MAX = 100_000
 
 
-def check_destination(source: Path, destination: Path, *, is_folder: bool) -> None:
-    if not is_on_same_mount(source, destination):
-        raise other_mount(source, destination)
+def check_destination(destination: Path, *, is_folder: bool) -> None:
     if not os.access(folder := places.nearest(destination.parent), os.W_OK, effective_ids=os.name != "nt"):
         if hasattr(os, "statvfs") and os.statvfs(folder).f_flag & os.ST_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), str(folder))
@@ -49,8 +47,8 @@ def is_on_same_mount(one: Path, other: Path) -> bool:
 
 
 def other_mount(source: Path, destination: Path) -> InvalidArgument:
-    problem = f"{destination} is on another mount than {source}, so it cannot be replaced in one step"
-    return invalid("path", f"{problem}; make the temporary thing in a root on that mount, with `dir`")
+    problem = f"{destination} is on another mount than {source}; only a file can be copied, into a root"
+    return invalid("path", f"{problem}. Make the temporary thing in a root on that mount, with `dir`")
 
 
 def _taken(destination: Path) -> FileExistsError:

@@ -12,6 +12,7 @@ import pytest
 from garbagetruck import Cleanup, temp_dir, temp_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.roots import CLUSTER_FILE, HANDLER_FILE, ID_FILE
+from garbagetruck.client import ResourceState
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.apps import refuses
 from tests.integration.temporary.support import contents, goes, holders, mode_of, node_of, standing
@@ -96,6 +97,27 @@ def test_i16_i17_bind_mounts_are_followed(mounted, admin, folder, tmp_path):
                 file.keep_as(data / "result")
     assert [standing(admin, folder / each) for each in ("untracked", "result")] == ["kept"] * 2
     assert (app.warnings, contents(other), (tmp_path / "result").exists()) == ([], [], False)
+
+
+def test_i14_file_is_copied_from_another_mount_into_a_root(mounted, node, admin, folder, tmp_path, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_DIR", str(node.flat))
+    (folder / "result").write_text("old")
+    (outside := tmp_path / "untracked").write_text("outside")
+    with mounted(bind(node.flat, node.flat)) as app:
+        with app.temp_file() as file, app.use(outside) as used:
+            file.path.write_text("new")
+            file.keep_as(folder / "result")
+            assert (file.path.read_text(), contents(node.flat)) == ("new", [file.path])
+            with app.temp_dir(folder) as work:
+                refuses("^INVALID_ARGUMENT .*only a file can be copied", work.keep_as, node.flat / "site")
+                used.keep_as(node.flat / "copy")
+        goes(file.path, work.path)
+        until(lambda: not [each for each in admin.resources.list() if "/.gt0" in each.name])
+        listed = [Path(each.resource).name for each in admin.cleanups.list(states=[ResourceState.CLEANED])]
+        assert (file.path.name in listed, any(each.startswith(".gt0") for each in listed)) == (True, False)
+    assert [each.read_text() for each in (folder / "result", node.flat / "copy")] == ["new", "outside"]
+    assert (standing(admin, folder / "result"), contents(node.flat)) == ("kept", [node.flat / "copy"])
+    (node.flat / "copy").unlink()
 
 
 def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path):

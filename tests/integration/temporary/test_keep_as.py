@@ -23,7 +23,7 @@ def test_a_read_only_volume_is_named_as_such(tmp_path):
     mounts.memory(tmp_path, "ro")
     try:
         with pytest.raises(OSError, match="Read-only file system"):
-            results.check_destination(tmp_path / "result", tmp_path / "name", is_folder=False)
+            results.check_destination(tmp_path / "name", is_folder=False)
     finally:
         mounts.take_down()
 
