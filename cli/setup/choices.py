@@ -19,6 +19,9 @@ SCRATCH = "scratch"
 """The name of the grant and the namespace for scratch data."""
 _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 
+ADMIN_LINES = {"holders": 'holders = ["admin", "admin-*", "undo"]', "cleanups": 'cleanups = ["*"]'}
+"""What undoing and erasing need. With every holder name, the admin would release others' leases as its own."""
+
 _CLUSTER = """\
 # The settings of all nodes: see `garbagetruck docs configuration`. After a change, run the script `send`.
 
@@ -65,6 +68,8 @@ _GRANTS = """\
 role = "admin"
 proofs = ["{admin}"]
 namespaces = ["*"]
+{admin_lines[holders]}
+{admin_lines[cleanups]}
 
 [app]
 role = "client"
@@ -133,7 +138,7 @@ def storage_table(dsn: str) -> str:
 
 
 def first_grants(roots: Sequence[str], **proofs: str) -> str:
-    return _GRANTS.format(cleanups=_cleanups(roots), **proofs)
+    return _GRANTS.format(cleanups=_cleanups(roots), admin_lines=ADMIN_LINES, **proofs)
 
 
 def scratch_grant(root: str, proof: str) -> str:

@@ -290,6 +290,15 @@ def test_variables_prove_their_grants(folder):
     assert Path(variables_of(folder / "app.env")["TLS_AUTHORITY"]).samefile(folder / "tls/api-ca.pem")
 
 
+def test_admin_may_undo_and_erase_but_owns_no_lease_of_a_service(folder):
+    init(*FIRST)
+    admin = grants.parse_grants((folder / "n1/grants.toml").read_bytes()).by_name["admin"]
+    holders = ("undo", "admin-ada@laptop", "app", "app-temp@n1", "scratch-temp@n1")
+    assert [each for each in holders if admin.owns("default", each)] == ["undo", "admin-ada@laptop"]
+    assert admin.may_clean("file:/srv/uploads/7.jpg")
+    assert admin.may_clean("s3:/added-later/7.jpg")
+
+
 def test_roots_may_share_their_last_name(folder):
     init("--node", "n1", "--root", "/a/data", "--root", "/b/data", "--root", "/a//data/")
     assert settings_of(folder / "n1").handlers["file"].options["roots"] == {"data-1": "/a/data", "data-2": "/b/data"}
