@@ -55,6 +55,9 @@ COLUMNS = (
     Column("SCRATCH GRACE", _scratch_grace, wide=True),
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
+Revision = Annotated[
+    int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: at any.")
+]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: that of --namespace.")]
 
 
@@ -95,9 +98,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
     grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
     silence_wait: Annotated[int | None, duration(help="How long a silent holder is waited for. 0: not at all.")] = None,
-    scratch_grace: Annotated[
-        int | None, duration(help="The grace of a temporary thing that was never shared, and was released.")
-    ] = None,
+    scratch_grace: Annotated[int | None, duration(help="The grace of a released, unshared temporary thing.")] = None,
     attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
@@ -108,18 +109,15 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     brake_share: Share = None,
     brake_window: Annotated[int | None, duration(help="The holders must go silent within this time.")] = None,
     brake_wait_max: Annotated[int | None, duration(help="How long the brake waits for the holders.")] = None,
-    revision: Annotated[
-        int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: at any.")
-    ] = 0,
+    revision: Revision = 0,
 ) -> None:
     """Create a namespace, or change its settings.
 
     Settings that you leave out stay. A limit below the current usage refuses new leases, and ends none.
     """
+    name = name or invocation.namespace
     if brake is False:
-        invocation.confirm(
-            f"Without its brake, {name or invocation.namespace} deletes what is in use after a network cut."
-        )
+        invocation.confirm(f"Without its brake, {name} deletes what is in use after a network cut.")
     effects = [] if (grace_min, scratch_grace) == (None, None) else _effects(invocation, name, grace_min, scratch_grace)
     limits = Limits(
         leases_max=leases_max,
@@ -146,8 +144,8 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         invocation,
         lambda truck: truck.namespaces.set(name, limits=limits, cleanup=cleanup, brake=braking, revision=revision),
     )
-    fields = {"namespace": name or invocation.namespace, "revision": now_at}
-    print_done(invocation.output, fields, "namespace", f"{fields['namespace']} is at revision {now_at}")
+    fields = {"namespace": name, "revision": now_at}
+    print_done(invocation.output, fields, "namespace", f"{name} is at revision {now_at}")
     for each in effects:
         note(each)
 

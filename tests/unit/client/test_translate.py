@@ -83,7 +83,8 @@ def leaves(value: Any) -> set[str]:
 def wire_leaves(message: Message) -> set[str]:
     found: set[str] = set()
     for field, value in message.ListFields():
-        if field.name == "header" or field.cpp_type in (FieldDescriptor.CPPTYPE_ENUM, FieldDescriptor.CPPTYPE_BOOL):
+        is_for_the_client = field.name in {"header", "grace_warning"}
+        if is_for_the_client or field.cpp_type in (FieldDescriptor.CPPTYPE_ENUM, FieldDescriptor.CPPTYPE_BOOL):
             continue
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             found |= leaves(dict(value))
