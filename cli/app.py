@@ -129,7 +129,16 @@ def _built(declared: CommandInfo) -> Any:
             parameter.show_envvar = False  # the root's help gives the rule once
             if not (parameter.metavar or parameter.is_flag or isinstance(parameter.default, Enum)):
                 parameter.metavar = max(parameter.opts, key=len).rpartition("-")[2].upper()  # in place of `<str>`
+        else:
+            _describe_argument(parameter)
     return command
+
+
+def _describe_argument(argument: Any) -> None:
+    """Write `[PATH...]`, as the manual does. Newer versions of typer write `[[PATH]...]... <list[str]>`."""
+    name = argument.metavar.strip("[].") + ("..." if argument.nargs == -1 else "")
+    argument.get_usage_pieces = lambda _: [name if argument.required else f"[{name}]"]
+    argument.get_help_record = lambda _: (name, argument.help)
 
 
 @contextmanager

@@ -135,6 +135,9 @@ def test_every_help_has_summary_and_example(name: str) -> None:
     assert result.exit_code == 0
     assert COMMANDS[name].help
     assert f"garbagetruck {name}" in result.stdout.split("Example")[-1]
+    usage = result.stdout.partition("\n")[0].partition("[OPTIONS]")[2]
+    assert re.fullmatch(r"( [A-Z_]+(\.\.\.)?| \[[A-Z_|]+(\.\.\.)?\])*", usage)
+    assert not re.search(r"<(str|int|float|path|list|bool)\b|\[\[|default: (None|\(|\[|<)", result.stdout)
 
 
 @pytest.mark.parametrize("name", COMMANDS)
