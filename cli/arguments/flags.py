@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import typer
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
-from garbagetruck.base.moments import MomentError, parse_moment_ms
+from garbagetruck.base.moments import Moment, MomentError, parse_moment
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.exits import Exit
 
@@ -75,17 +75,25 @@ def positive_duration(*names: str, help: str, envvar: str | None = None) -> Any:
     return typer.Option(*names, envvar=envvar, parser=positive_duration_ms, metavar="DURATION", help=help)
 
 
-def moment_ms(text: str, now: dt.datetime | None = None) -> int:
-    """Read a time flag, in this machine's time zone, as milliseconds since 1970."""
+def read_moment(text: str) -> Moment:
+    """Read a time flag, in this machine's time zone."""
     try:
-        return parse_moment_ms(text, now or dt.datetime.now())  # noqa: DTZ005  # each date has its own offset
+        return parse_moment(text, dt.datetime.now())  # noqa: DTZ005  # each date has its own offset
     except MomentError as error:
         raise typer.BadParameter(str(error)) from error
 
 
 def moment(*names: str, help: str) -> Any:  # noqa: A002  # as above
-    """A flag that takes a time and gives milliseconds since 1970."""
-    return typer.Option(*names, parser=moment_ms, metavar="TIME", help=help)
+    """A flag that takes a time and gives a `Moment`."""
+    return typer.Option(*names, parser=read_moment, metavar="TIME", help=help)
+
+
+def period(since: Moment | None, until: Moment | None) -> dict[str, Any]:
+    """Check --since and --until, and return them as arguments for the client. The period includes both."""
+    if since and until and since.first_ms > until.last_ms:
+        raise typer.BadParameter("is later than --until; swap them, or add the dates", param_hint="--since")
+    ends = {"since": since and since.first_ms, "until": until and until.last_ms}
+    return {name: at_ms and dt.datetime.fromtimestamp(at_ms / 1_000, dt.UTC) for name, at_ms in ends.items()}
 
 
 def _refuse_empty(context: typer.Context, parameter: typer.CallbackParam, value: str) -> str:

@@ -1,6 +1,5 @@
 """`garbagetruck cleanup`: show, pause and resume cleanups, and decide on those that are stuck."""
 
-import datetime as dt
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.base.kinds import LeaseKind
+from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import ROUTINE, Wait
@@ -31,6 +31,7 @@ from garbagetruck.cli.arguments.flags import (
     command,
     duration,
     moment,
+    period,
     read_choices,
 )
 from garbagetruck.cli.calling import (
@@ -174,10 +175,10 @@ def list_(
     resource: Annotated[str, chooser(help="Only cleanups of this resource.")] = "",
     target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
     since: Annotated[
-        int | None,
+        Moment | None,
         moment("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
     ] = None,
-    until: Annotated[int | None, moment("--until", help="Only cleanups done until then.")] = None,
+    until: Annotated[Moment | None, moment("--until", help="Only cleanups done until then.")] = None,
 ) -> None:
     """List pending cleanups, or the finished ones.
 
@@ -185,17 +186,16 @@ def list_(
     """
     outcomes = [CleanupOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")]
     states = _states(state or [], of_record=bool(since or until or ENDINGS.intersection(outcomes)))
-    if since and until and since > until:
-        raise typer.BadParameter("is later than --until; swap them, or add the dates", param_hint="--since")
     filters = {
         "resource": resource,
         "target": target,
         "outcomes": outcomes,
         "all_namespaces": invocation.all_namespaces,
+        **period(since, until),
     }
 
     def listing(truck: Truck, size: int) -> Listing[PendingCleanup]:
-        return invocation.listing(truck, states, size, since=_time(since), until=_time(until), **filters)
+        return invocation.listing(truck, states, size, **filters)
 
     if ResourceState.CLEANED in states:
         _print_record(invocation, listing)
@@ -227,10 +227,6 @@ def _states(texts: list[str], *, of_record: bool) -> list[ResourceState]:
         wrong = f"{pending[0]} does not go with done, --since, --until or an outcome of what is done; ask for one list"
         raise typer.BadParameter(wrong, param_hint="--state")
     return [ResourceState.CLEANED]
-
-
-def _time(wall_ms: int | None) -> dt.datetime | None:
-    return None if wall_ms is None else dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC)
 
 
 def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listing[PendingCleanup]]) -> None:

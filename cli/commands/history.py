@@ -15,6 +15,7 @@ import typer
 
 from garbagetruck.base import history as words
 from garbagetruck.base.history import Sums
+from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import (
     EVERYWHERE,
@@ -24,6 +25,7 @@ from garbagetruck.cli.arguments.flags import (
     chooser,
     command,
     moment,
+    period,
     read_choices,
 )
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
@@ -77,10 +79,10 @@ def history(
     prefix: Annotated[str, chooser(help="Only resources whose names have this prefix.")] = "",
     target: Annotated[str, chooser(help="Only if the target contains this text, or is a folder above it.")] = "",
     since: Annotated[
-        int | None,
+        Moment | None,
         moment("--since", help="Only cleanups that ended since then: 30d, 02:00, 'yesterday 23:00', 2026-12-23."),
     ] = None,
-    until: Annotated[int | None, moment("--until", help="Only cleanups that ended until then.")] = None,
+    until: Annotated[Moment | None, moment("--until", help="Only cleanups that ended until then.")] = None,
     outcome: Annotated[list[str] | None, choices("outcome", OUTCOMES)] = None,
     cause: Annotated[list[str] | None, choices("cause", CAUSES)] = None,
 ) -> None:
@@ -90,8 +92,6 @@ def history(
     """
     if resource == "":  # None is allowed
         raise typer.BadParameter("is empty; name a resource, or leave it out to list all", param_hint="RESOURCE")
-    if since and until and since > until:
-        raise typer.BadParameter("is later than --until; swap them, or add the dates", param_hint="--since")
     printer = ListPrinter(
         invocation.output, "cleanups", with_namespace(COLUMNS) if invocation.all_namespaces else COLUMNS, "resource"
     )
@@ -105,8 +105,7 @@ def history(
         target=target,
         outcomes=[HistoryOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")],
         causes=[HistoryCause(each) for each in read_choices(cause, CAUSES, "cause")],
-        since=_datetime(since) if since else None,
-        until=_datetime(until) if until else None,
+        **period(since, until),
     )
     printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
     if not invocation.output.is_structured:
@@ -174,9 +173,5 @@ def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has
     yield from words.target_hints(target)
 
 
-def _datetime(wall_ms: int) -> dt.datetime:
-    return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC)
-
-
 def _written(wall_ms: int) -> str:
-    return local_time(_datetime(wall_ms).isoformat())
+    return local_time(shapes.time_of(wall_ms))

@@ -1,7 +1,6 @@
 """`garbagetruck snapshot ...`: snapshots outside the nodes and on their disks, and a cluster restored from them."""
 
 import asyncio
-import datetime as dt
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ from garbagetruck.cli.arguments.flags import (
     Invocation,
     command,
     duration,
+    read_moment,
 )
 from garbagetruck.cli.calling import call, fetch
 from garbagetruck.cli.commands.config import load
@@ -518,8 +518,8 @@ def _point(at: str | None) -> "Point":
     if at.isdecimal():
         return Point(index=int(at))
     try:
-        return Point(wall_ms=int(dt.datetime.fromisoformat(at).astimezone().timestamp() * 1_000))
-    except (ValueError, OverflowError) as error:
+        return Point(wall_ms=read_moment(at).first_ms)
+    except typer.BadParameter as error:
         raise typer.BadParameter(f"--at {at} is neither an index nor a time like 2026-03-01T12:30:00+00:00") from error
 
 

@@ -6,15 +6,16 @@ One entry that fails does not stop the others. The exit code is 0 only if everyt
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import typer
 
 from garbagetruck.base.batching import batched
+from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
-from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, Invocation, Output, chooser, command, moment
+from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, Invocation, Output, chooser, command, moment, period
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
@@ -51,18 +52,19 @@ class Chosen(Invocation):
 
     prefix: Annotated[str, chooser("--prefix", help="Only paths that begin with this text.")] = ""
     since: Annotated[
-        int | None, moment("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
+        Moment | None, moment("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
     ] = None
-    until: Annotated[int | None, moment("--until", help="Only what was trashed at or before this time.")] = None
+    until: Annotated[Moment | None, moment("--until", help="Only what was trashed at or before this time.")] = None
     all: Annotated[bool, typer.Option("--all", help="Everything in the trash.")] = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")] = False
 
     def selection(self, paths: list[str] | None, *, everything: bool = False) -> Selection:
-        if self.since is not None and self.until is not None and self.since > self.until + 999:
-            raise typer.BadParameter("is later than --until; swap them", param_hint="--since")
+        period(self.since, self.until)
         if not (everything or self.all or paths or self.prefix or self.since or self.until):
             raise typer.BadParameter("nothing is chosen; give a PATH, --prefix, --since, --until or --all")
-        return Selection(paths or (), self.prefix, self.since, self.until)
+        return Selection(
+            paths or (), self.prefix, self.since and self.since.first_ms, self.until and self.until.last_ms
+        )
 
 
 @command(
@@ -129,9 +131,12 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """Delete things in the trash for good, before their time.
 
-    Every chosen version of a path is deleted.
+    Every chosen version of a path is deleted. If --until is a day without a time, what was trashed on that day stays.
     """
     selection, dry_run = invocation.selection(paths), invocation.dry_run
+    if (until := invocation.until) and until.last_ms > until.first_ms + 999:  # in doubt, less is deleted
+        selection = replace(selection, until_ms=until.first_ms)
+        note("What was trashed on the day of --until stays. To purge that, too, add the time 23:59:59 to the day.")
     with _opened(root) as trash:
         if not trash.exists and not trash.is_marked():  # an erasure must not pass on a wrong path or a missing disk
             fail(f"{root} is not a root: no node or worker has marked it; check the path, and mount its disk")

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
 
+from garbagetruck.base.moments import ISO_TIME
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.rows import Row
 
@@ -20,7 +21,7 @@ _LIKE_A_NAME = re.compile(r"(?!(bucket|user|owner)name).*(path|key|name|file|url
 _SIZE = re.compile(r"(file)?size(in)?(bytes)?|bytes|bytesize|contentlength")
 _MODIFIED = re.compile(r"(last|date)?modified(at|date|time)?|mtime|modtime|updated(at)?")
 _EPOCH = re.compile(r"([0-9]{10}(?:\.[0-9]+)?)|([0-9]{13})")
-_ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
+_ISO_TIME = re.compile(ISO_TIME)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +76,13 @@ def size_of(text: str) -> int | None:
 
 def time_of(text: str) -> float | None:
     """Read ISO 8601, in local time if it has no zone, or seconds or milliseconds since 1970. 01/02/2026 is unknown."""
-    text = text.strip()
-    if not _ISO_DATE.match(text):
+    text = text.strip().replace(" UTC", "Z")
+    if text[4:5] != "-" or not (found := _ISO_TIME.fullmatch(text)):
         epoch = _EPOCH.fullmatch(text)
         return float(text) / (1_000 if epoch[2] else 1) if epoch else None
     try:
-        whole_day = " 23:59:59" if len(text) == len("2026-01-02") else ""  # nothing may seem older than it is
-        read = dt.datetime.fromisoformat(text.replace(" UTC", "Z") + whole_day)
+        whole_day = "" if found["time"] else " 23:59:59"  # nothing may seem older than it is
+        read = dt.datetime.fromisoformat(text + whole_day)
         seconds = read.timestamp()
     except (ValueError, OverflowError, OSError):
         return None

@@ -25,12 +25,7 @@ class Selection:
     until_ms: int | None = None
 
     def in_period(self, entry: Entry) -> bool:
-        if self.until_ms is not None:
-            # Lists show whole seconds, and a time that was copied from there must choose its entry.
-            last_ms = self.until_ms + 999 if self.until_ms % 1_000 == 0 else self.until_ms
-            if entry.trashed_ms > last_ms:
-                return False
-        return self.since_ms is None or entry.trashed_ms >= self.since_ms
+        return (self.since_ms or 0) <= entry.trashed_ms and (self.until_ms is None or entry.trashed_ms <= self.until_ms)
 
 
 @dataclass(slots=True)

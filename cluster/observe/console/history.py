@@ -6,14 +6,12 @@ be read, the list says why, and shows the cluster's own record of recent deletio
 
 import asyncio
 import datetime as dt
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
 from garbagetruck.base import history as words
-from garbagetruck.base.moments import FORMS, MomentError, parse_moment_ms
-from garbagetruck.base.units import DAY_MS
+from garbagetruck.base.moments import MomentError, parse_moment
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import next_page_token
 from garbagetruck.cluster.observe.console.rendering import link, moment, named
@@ -23,9 +21,6 @@ from garbagetruck.v1 import cleanup_pb2, event_pb2, history_pb2, resource_pb2
 SEARCH_S_MAX = 5.0
 GLANCE_S_MAX = 0.5
 """How long other pages search the history."""
-WHOLE_DAY = re.compile(r"today|yesterday|[0-9]{4}-?[0-9]{2}-?[0-9]{2}", re.IGNORECASE)
-MISREAD = re.compile(rf"(?:{WHOLE_DAY.pattern})[+-].*|[0-9]{{4}}-?w[0-9-]{{2,}}", re.IGNORECASE)
-"""The offset of a day would be read as its time, and a week as its first moment."""
 LABELS = {
     "target": "Path contains",
     "name_prefix": "Name begins with",
@@ -114,18 +109,17 @@ def _period(visit: Visit) -> tuple[int, int]:
     """Its ends include whole seconds, as pages show them. A day without a time ends it with that day. 0: no bound."""
     now, read = dt.datetime.now(dt.UTC), {}
     for name in "since", "until":
-        if MISREAD.fullmatch(typed := visit.get(name).strip()):
-            raise invalid(name, f"an offset needs a time, and weeks are not read; write it as in {FORMS}")
+        typed = visit.get(name).strip()
         try:
-            read[name] = max(1_000, parse_moment_ms(typed, now) // 1_000 * 1_000) if typed else 0
+            read[name] = parse_moment(typed, now) if typed else None
         except MomentError as error:
             raise invalid(name, str(error)) from None
-    if read["until"]:
-        read["until"] += DAY_MS - 1 if WHOLE_DAY.fullmatch(visit.get("until").strip()) else 999
-    if 0 < read["until"] < read["since"]:
-        since, until = moment(read["since"]), moment(read["until"])
+    since_ms = max(1_000, read["since"].first_ms // 1_000 * 1_000) if read["since"] else 0
+    until_ms = read["until"].last_ms // 1_000 * 1_000 + 999 if read["until"] else 0
+    if 0 < until_ms < since_ms:
+        since, until = moment(since_ms), moment(until_ms)
         raise invalid("since", f"{since} is later than Until, {until}; swap them, or add the dates")
-    return read["since"], read["until"]
+    return since_ms, until_ms
 
 
 async def _search(visit: Visit, namespace: str, filters: Context) -> Ended:

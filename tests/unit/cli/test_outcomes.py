@@ -7,7 +7,7 @@ import json
 import pytest
 from prometheus_client import generate_latest
 
-from garbagetruck.cli.arguments.flags import moment_ms
+from garbagetruck.base.moments import parse_moment
 from garbagetruck.client import Verdict, connect
 from garbagetruck.cluster.machine import queries
 from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, ReportResult
@@ -261,7 +261,7 @@ async def test_done_list_scans_bounded_rows_per_call(api, monkeypatch):
     ],
 )
 def test_human_time_formats_are_parsed(typed, meant):
-    assert moment_ms(typed, dt.datetime.fromisoformat("2020-01-07 09:00")) == unix_ms(meant)
+    assert parse_moment(typed, dt.datetime.fromisoformat("2020-01-07 09:00")).first_ms == unix_ms(meant)
 
 
 def move_root(monkeypatch, folder):

@@ -222,3 +222,12 @@ def test_a_purge_of_a_folder_that_is_no_root_fails(root):
 
 def test_swapped_times_are_refused(root):
     assert "swap them" in trash_command(root, "list", "--since", "1h", "--until", "2h", exits=2)[1]
+
+
+async def test_day_is_listed_whole_but_purged_only_with_its_time(root, at):
+    at(0)
+    await throw_away(root, "a")
+    day = f"{NOON.astimezone():%Y-%m-%d}"
+    assert paths(trash_command(root, "list", "--since", day, "--until", day)) == ["a"]
+    assert "add the time 23:59:59" in trash_command(root, "purge", "--until", day, "--yes")[1]
+    assert paths(trash_command(root, "purge", "--until", f"{day} 23:59:59", "--yes")) == ["a"]

@@ -97,9 +97,9 @@ async def test_i13_partial_search_does_not_say_that_nothing_matches(site, record
     [
         ("since=3+months", "Since: '3 months' is not a time; write it as in 2h (ago)"),
         ("until=9999-12-31T23:59-23:00", "Until: '9999-12-31T23:59-23:00' is not a time"),
-        ("since=2026-12-29%2B01:00", "Since: an offset needs a time"),
-        ("until=today-05:00", "Until: an offset needs a time"),
-        ("until=2026-W01", "weeks are not read"),
+        ("since=2026-12-29%2B01:00", "Since: '2026-12-29+01:00' is not a time"),
+        ("until=today-05:00", "Until: 'today-05:00' is not a time"),
+        ("until=1M", "may mean months or minutes"),
         ("since=1h&until=2h", "swap them"),
         ("ns=typo", "Namespace: no namespace 'typo'"),
         ("ns=a:b", "Namespace: "),
