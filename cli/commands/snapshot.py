@@ -4,7 +4,7 @@ import asyncio
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -526,11 +526,12 @@ def _point(at: str | None) -> "Point":
 # -- The restore's report ----------------------------------------------------------------------------------------------
 
 REPORT = (Column("RESTORED", "what"), Column("", "value"))
+UNIT = Path("/etc/systemd/system/garbagetruck.service")
 
 
 def _print_restored(invocation: Invocation, fields: Fields) -> None:
     if invocation.output in {"table", "wide"}:
-        rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields)]
+        rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields) if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
         note(fields["may_be_missing"], fields["doubt"])
         for step, each in enumerate(fields["next"], start=1):
@@ -556,6 +557,14 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
+    last = f"garbagetruck member add --help  # for each other node: {join}, then add it"
+    with suppress(OSError):  # without that unit, `serve` is right
+        if f"--config {config.absolute()}" in UNIT.read_text():
+            is_moved = Path(restored["data_dir"]).resolve() != settings.node.data_dir.resolve()
+            move = f"first move {data_dir} to {quoted(str(settings.node.data_dir))}; " if is_moved else ""
+            serve = f"sudo systemctl enable --now {UNIT.stem}  # {move}it serves alone"
+            join = f"set incarnation = {restored['incarnation']} in cluster.toml, and run `send --join`"
+            last = f"garbagetruck docs disaster-recovery  # for the other nodes: {join}"
     if restored["later_entries"]:
         serve += (
             ". It first applies the log after the snapshot; "
@@ -567,5 +576,5 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
         serve,
         f"{looks}  # {first}check that it is what you expect",
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
-        f"garbagetruck member add --help  # for each other node: {join}, then add it",
+        last,
     ]

@@ -16,7 +16,7 @@ from typer.testing import CliRunner, Result
 from garbagetruck.cli.app import app
 from garbagetruck.cli.commands import snapshot as snapshot_commands
 from garbagetruck.cli.commands.config import EXAMPLE
-from garbagetruck.cluster.backup.recovery import restore
+from garbagetruck.cluster.backup.recovery import report, restore
 from garbagetruck.cluster.backup.recovery.restore import Beginning
 from garbagetruck.cluster.config.values import parse_address
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
@@ -364,3 +364,22 @@ def test_restore_advises_an_endpoint_that_listens(folder, config, monkeypatch, m
     _, looks, resume, _ = json.loads(run("restore", "--from", folder, *ALONE, config).stdout)["next"]
     assert shlex.split(resume, comments=True)[4:] == ["--endpoints", advised, "--yes"]
     assert ("GARBAGETRUCK_TLS_AUTHORITY" in looks) == bool(tls)
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_restore_advises_the_unit_that_has_its_configuration(folder, config, monkeypatch, is_moved):
+    unit = config.with_name("garbagetruck.service")
+    unit.write_text(f"[Service]\nExecStart=garbagetruck serve --config {config}\n")
+    monkeypatch.setattr(snapshot_commands, "UNIT", unit)
+    flags = ["--data-dir", folder.with_name("other")] * is_moved
+    steps = json.loads(run("restore", "--from", folder, *ALONE, config, *flags).stdout)["next"]
+    assert shlex.split(steps[0], comments=True) == ["sudo", "systemctl", "enable", "--now", "garbagetruck"]
+    assert ("first move" in steps[0], "send --join" in steps[-1]) == (is_moved, True)
+
+
+def test_restore_shows_no_count_that_it_does_not_know(folder, config, monkeypatch):
+    known = report.report
+    monkeypatch.setattr(report, "report", lambda *given: known(*given) | {"leases": None, "later_entries": 3})
+    rows = [each.split() for each in run("restore", "--from", folder, "--config", config, "--yes").stdout.splitlines()]
+    assert ["later", "entries", "3"] in rows
+    assert "leases" not in [each[0] for each in rows]
