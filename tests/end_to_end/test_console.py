@@ -16,8 +16,10 @@ from garbagetruck.cluster.access.issuing import ensure_local
 from tests.cluster_fixtures.local import LocalCluster
 from tests.end_to_end.browser import chromium
 from tests.support.console import GRANTS, HOSTILE, TOKENS
+from tests.support.history import Recorded, row
+from tests.support.orphans import dead_letter, orphan, trashed
 from tests.support.waiting import eventually
-from tests.unit.observe.site import PAGES
+from tests.unit.observe.site import PAGES, served
 
 
 @pytest.mark.long
@@ -39,6 +41,29 @@ async def test_follower_serves_pages_in_connection_flood(shared):
 async def browser(tmp_path):
     async with chromium(tmp_path / "profile") as started:
         yield started
+
+
+OVERFLOWING = """[...document.querySelectorAll('table .badge, table time, table .button')]
+    .filter(each => each.getBoundingClientRect().right
+        > Math.min(innerWidth, each.closest('td, th').getBoundingClientRect().right))
+    .map(each => each.textContent)"""
+
+
+@pytest.mark.long
+async def test_no_badge_overflows_its_table(browser):
+    async with served() as site:
+        await orphan(site.api, "dead", "dead")
+        dead_letter(site.api, "dead")
+        await trashed(site.api, "trashed", 4_000_000_000_000)
+        rows = [row(each, at, outcome=each) for at, each in enumerate(("already_gone", "abandoned", "unreported"))]
+        await Recorded(site.api).add(*rows, row("trashed", 9, trash_until_ms=4_000_000_000_000))
+        for width in 360, 900, 1_366, 1_920:
+            await browser.emulate(width, 768, "light")
+            for path in *PAGES, "/cleanups?view=coming", "/r/default/dead", "/r/default/trashed":
+                await browser.open(site.url + path)
+                assert await browser.value(OVERFLOWING) == [], (width, path)
+                assert await browser.value("document.documentElement.scrollWidth") == width, path
+        await browser.sees("moved to the trash")
 
 
 @pytest.fixture
