@@ -7,10 +7,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
+from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.output.advice import quoted
-from garbagetruck.client import Cleanup, PendingCleanup, Resource
+from garbagetruck.client import Cleanup, PendingCleanup, Resource, Story
 from garbagetruck.client.records.cleanup_text import cleanup_of_text, text_of_cleanup
 
 CLEANUP_JSON = '{"handler":"file","path":"uploads/42"}'
@@ -90,6 +91,12 @@ def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
     if record is None or record.cleanup is None:
         return []
     return [each.cleanup for each in record.steps] or [record.cleanup]
+
+
+def kept_cleanups(story: Story) -> list[Cleanup]:
+    """Empty unless a keep stops the story's resource: a later use of a kept name may have another target."""
+    is_stopped = any(each.kind in (Wait.KEPT, Wait.CONTAINS_KEPT) for each in story.obstacles)
+    return cleanups_in(story.resource) if is_stopped else []
 
 
 def _cleanup_from_json(handler: object, parameters: dict[Any, Any]) -> Cleanup:

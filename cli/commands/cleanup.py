@@ -18,7 +18,7 @@ from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import ROUTINE, Wait
-from garbagetruck.cli.arguments.cleanups import about, cleanups_in, read_cleanups
+from garbagetruck.cli.arguments.cleanups import about, cleanups_in, kept_cleanups, read_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
     EVERYWHERE,
@@ -579,10 +579,10 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
     with suppress(Refused):  # the read below reports it
         story = await truck.resources.explain(resource)
         if story.resource and story.resource.trash_until_wall_ms:
-            note(f"Warning: {resource} is {shapes.in_trash(shapes.to_json(story.resource))}. {TO_PURGE}")
+            note(f"Warning: {resource}: {shapes.in_trash(shapes.to_json(story.resource))}. {TO_PURGE}")
         if story.kept:
-            erase = completed(about(invocation, resource, cleanups_in(story.resource)), ERASING)
-            note(f"Warning: {resource} was kept, and what was kept stays. {erase}")
+            erase = completed(about(invocation, resource, kept_cleanups(story)), ERASING)
+            note(f"Warning: a thing of the name {resource} was kept, and stays. {erase}")
         if story.resource and story.resource.in_doubt:
             note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
     return await truck.resources.get(resource)

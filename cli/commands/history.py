@@ -4,9 +4,7 @@ Invariant: every answer says which time it covers, so that "nothing found" is ne
 """
 
 import asyncio
-import datetime as dt
 import sys
-import time
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Annotated, Any
@@ -31,7 +29,7 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, call, with_namespace
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import advised
-from garbagetruck.cli.output.render import Column, Fields, ListPrinter, local_time, note
+from garbagetruck.cli.output.render import Column, ListPrinter, local_time, note
 from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
 
@@ -44,7 +42,7 @@ CAUSES = [each.value for each in HistoryCause]
 COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: local_time(row["at"])),
-    Column("OUTCOME", lambda row: _outcome(row)),  # noqa: PLW0108  # it is defined below
+    Column("OUTCOME", lambda row: shapes.in_trash(row).replace("was ", "deleted; was ") or row["outcome"]),
     Column("HANDLER"),
     Column("LAST HOLDER"),
     Column("TARGET"),
@@ -141,13 +139,6 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
         if printer.printed and isinstance(ended.__cause__, GarbageTruckError):
             note(f"The list is incomplete: it broke off after {counted(printer.printed, 'row')}.")
         raise
-
-
-def _outcome(row: Fields) -> str:
-    if not (until := row["trash_until_at"]):
-        return str(row["outcome"])
-    is_over = dt.datetime.fromisoformat(until).timestamp() <= time.time()
-    return ("deleted; was " if is_over else "") + shapes.in_trash(row)
 
 
 def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:

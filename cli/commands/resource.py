@@ -1,6 +1,7 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
 import os
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +14,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import Wait
-from garbagetruck.cli.arguments.cleanups import about, cleanups_in
+from garbagetruck.cli.arguments.cleanups import about, kept_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
     EVERYWHERE,
@@ -297,7 +298,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         raise
     resource = invocation.resource
     if is_text:
-        invocation = about(invocation, resource, cleanups_in(story.resource))
+        invocation = about(invocation, resource, kept_cleanups(story))
         for line in story_lines(resource, story):
             advice = next((each.advice for each in story.obstacles if each.description in line), ())
             say(printable(completed(invocation, line, *advice)))
@@ -347,6 +348,8 @@ def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a m
 # -- The output of `explain` -------------------------------------------------------------------------------------------
 
 UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000))
+TRASH_TIME = r"in the trash until (\d{4}-\d\d-\d\dT[\d:]{8}Z)"
+"""The summary has it in UTC, and all other lines have local times."""
 TRASH_MAY_DIFFER = (
     "The cluster does not learn of a restore or a purge. To see what is there now: garbagetruck trash list --root ROOT"
 )
@@ -381,12 +384,12 @@ def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
 
 
 def story_lines(name: str, story: Story) -> list[str]:
-    lines = [f"{name}: {story.summary}"]
+    lines = [f"{name}: " + re.sub(TRASH_TIME, lambda at: shapes.in_trash({"trash_until_at": at[1]}), story.summary)]
     if any(each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None):
         lines += [TRASH_MAY_DIFFER]
     if story.kept:
         when = story.kept_wall_ms and f" on {_local(story.kept_wall_ms)}"
-        lines += ["", f"Kept{when or ''}: what was kept is not cleaned. {ERASING}"]
+        lines += ["", f"A thing of this name was kept{when or ''}, and is not cleaned. {ERASING}"]
     resource = story.resource
     if resource is not None:
         is_cleaned = resource.state is ResourceState.CLEANED  # a tombstone has fewer fields
@@ -434,7 +437,10 @@ def _named(lease: LeaseSummary) -> str:
 
 
 def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
-    lived = f", {_about(lease.ended_ms - lease.created_ms)} after it was acquired" if lease.created_ms else ""
+    lived_ms = (
+        lease.ended_wall_ms - lease.created_wall_ms if lease.created_wall_ms else lease.ended_ms - lease.created_ms
+    )
+    lived = f", {_about(lived_ms)} after it was acquired" if lease.created_ms else ""
     when = _local(lease.ended_wall_ms) or f"{_about(clock_ms - lease.ended_ms)} ago"
     return f"{lease.end_reason} {when}{lived}"
 

@@ -150,7 +150,7 @@ def _summary(shown: shapes.Fields) -> Iterator[str]:
     among = ", ".join(f"{cleanup[key]} {words}" for key, words in UNFINISHED if cleanup[key])
     yield f"cleanups: {cleanup['due']} due, {cleanup['claimed']} claimed, {dead}{among and f'; of these {among}'}"
     if cleanup["deleted"] or cleanup["already_gone"] or cleanup["kept"]:
-        kept = f", {cleanup['kept']} kept" if cleanup["kept"] else ""
+        kept = f", {counted(cleanup['kept'], 'kept target')} passed over" if cleanup["kept"] else ""
         trashed = f" ({cleanup['trashed']} into a trash)" if cleanup["trashed"] else ""
         yield f"so far: {cleanup['deleted']} deleted{trashed}, {cleanup['already_gone']} already gone{kept}"
     if removed := cleanup["removed"]:

@@ -206,7 +206,10 @@ def _converter(hint: Any) -> Callable[[Any], object] | None:
 
 def in_trash(row: Mapping[str, Any]) -> str:
     """Say until when the row's target is in a trash. Empty if it is in none."""
-    return f"in the trash until {local_time(row['trash_until_at'])}" if row.get("trash_until_at") else ""
+    if not (until := row.get("trash_until_at")):
+        return ""
+    is_over = dt.datetime.fromisoformat(until) <= dt.datetime.now(dt.UTC)
+    return f"{'was ' if is_over else ''}in the trash until {local_time(until)}"
 
 
 def ends(row: Mapping[str, Any]) -> str:

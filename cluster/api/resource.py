@@ -129,7 +129,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     if told is None:
         what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
         advice = "" if call.node.history is None else "cleanup history"
-        why = "it never existed, or is long gone" + (advice and f"; `{advice}` reaches further back")
+        why = "it was never tracked, or is long gone" + (advice and f"; `{advice}` reaches further back")
         raise errors.of_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
     if told.record is not None and request.generation not in (0, told.record.generation):
         raise errors.of_reason(

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.waits import REPEATED, EndedBy, Wait
@@ -422,11 +423,11 @@ HOLDERS_NAMED_MAX = 3
 
 
 def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
-    machine, clock_ms = view.machine, view.clock_ms
+    machine = view.machine
     leases = [lease_message(each, machine) for each in told.leases]
     return resource_pb2.ExplainResponse(
         resource=None if told.record is None else resource_message(told.record, view, leases, missing),
-        summary=summary_of(told, clock_ms, machine.grace_ms(told.record) if isinstance(told.record, Resource) else 0),
+        summary=summary_of(told, view),
         obstacles=[
             message_of(resource_pb2.Obstacle, each, description=description_of(each)) for each in told.obstacles
         ],
@@ -434,66 +435,93 @@ def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> reso
         ended_leases=[lease_message(each, machine) for each in told.ended_leases],
         embargo_until_ms=told.embargo_until_ms,
         kept=told.kept_ms is not None,
-        kept_wall_ms=0 if told.kept_ms is None else machine.time_of_day(told.kept_ms + 999),
+        kept_wall_ms=0 if told.kept_ms is None else machine.time_of_day(_kept_ms(told, view)),
     )
 
 
-def summary_of(told: Story, clock_ms: int, grace_ms: int = 0) -> str:
-    """The story in one sentence."""
-    if isinstance(told.record, Resource):
-        return _summary_of_resource(told.record, told, clock_ms, grace_ms)
-    left_ms = told.embargo_until_ms - clock_ms
-    kept = f"; nobody may use the name for {_span(left_ms)} more: an attempt to clean it may still arrive"
-    until_ms = told.events[-1].trash_until_ms if told.record is None and told.events else 0
-    trash = f"; what was removed is {_in_trash(until_ms)}" if until_ms else ""
-    return _summary_of_end(told, clock_ms) + trash + (kept if left_ms > 0 else "")
+def summary_of(told: Story, view: ReadView) -> str:
+    """The story in one sentence: what happened or will happen, and why."""
+    record, left_ms = told.record, told.embargo_until_ms - view.clock_ms
+    summary = _summary_of_resource(record, told, view) if isinstance(record, Resource) else _summary_of_end(told, view)
+    if told.kept_ms is not None and record is not None and record.cleanup and not (told.kept_targets or told.kept_by):
+        ago = _since(_kept_ms(told, view), view)
+        if isinstance(record, Tombstone) and view.machine.is_kept(record.cleanup.target):
+            return f"kept {ago} ago, and not cleaned until `lease acquire --unkeep`; before that: {summary}"
+        summary += f"; another thing of this name was kept {ago} ago"
+    if record is None and told.events and (until_ms := told.events[-1].trash_until_ms):
+        summary += f"; what was removed: {_in_trash(until_ms)}"
+    if left_ms > 0 and not isinstance(record, Resource):
+        summary += f"; nobody may use the name for {_span(left_ms)} more: an attempt to clean it may still arrive"
+    return summary
 
 
-def _summary_of_end(told: Story, clock_ms: int) -> str:
-    match told.record:
-        case None if told.kept_ms is not None or (told.events and KEPT in told.events[-1].outcomes):
-            return _summary_of_keep(told, clock_ms)
-        case None if not told.events:
-            return "off the books, and nothing more is remembered of it"
-        case None:
-            last = told.events[-1]
-            ago = _span(clock_ms - last.at_ms)
-            if last.type is EventType.CLEANUP_DONE:  # the record of it was forgotten before the event
-                if last.outcome is CleanupOutcome.UNREPORTED:
-                    return f"cleaned {ago} ago, in {last.detail}"
-                return f"{last.outcome.replace('_', ' ')} {ago} ago ({last.detail})"
-            return f"off the books since {ago} ago ({last.detail}): nobody will clean it"
-        case Tombstone() as cleaned:
-            ago = _span(clock_ms - cleaned.cleaned_ms)
-            if not cleaned.claim_token:
-                said = [each.detail for each in told.events if each.type is EventType.CLEANUP_DONE]
-                return f"settled by hand {ago} ago ({said[-1] if said else 'by an operator'}); no handler ended it"
-            if cleaned.outcomes:
-                return f"all its cleanups were done {ago} ago: {_endings_of(cleaned)}"
-            if cleaned.steps is not None:
-                earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
-                return f"all its cleanups were done {ago} ago: first {earlier}; then {ending_of(cleaned)}"
-            by = f"by handler {cleaned.cleanup.handler!r} under token {cleaned.claim_token}"
-            what = {
-                CleanupOutcome.DELETED: ending_of(cleaned) + ("; moved there" if cleaned.trash else ""),
-                CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; looked for",
-            }.get(cleaned.outcome, "cleaned")
-            return f"{what} {ago} ago {by}, in attempt {cleaned.attempts}"
-        case other:
-            message = f"{other!r} has not ended"
-            raise AssertionError(message)
+def _summary_of_end(told: Story, view: ReadView) -> str:
+    last = told.events[-1] if told.events else None
+    if isinstance(cleaned := told.record, Tombstone):
+        ago = _since(cleaned.cleaned_ms, view)
+        if not cleaned.claim_token:
+            said = [each.detail for each in told.events if each.type is EventType.CLEANUP_DONE]
+            return f"settled by hand {ago} ago ({said[-1] if said else 'by an operator'}); no handler ended it"
+        when = f"{ago} ago{_cause(told, 'because')}"
+        if cleaned.outcomes:
+            return f"all its cleanups were done {when}: {_endings_of(cleaned)}"
+        if cleaned.steps is not None:
+            earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
+            return f"all its cleanups were done {when}: first {earlier}; then {ending_of(cleaned)}"
+        return {
+            CleanupOutcome.DELETED: f"{ending_of(cleaned)}{'; moved there' if cleaned.trash else ''} {when}",
+            CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; looked for {when}",
+        }.get(cleaned.outcome, f"cleaned {when}")
+    if told.kept_ms is not None or (last and KEPT in last.outcomes):
+        return _summary_of_keep(told, last, view)
+    if last is None:
+        return "off the books, and nothing more is remembered of it"
+    ago = _since(last.at_ms, view)
+    if last.type is EventType.CLEANUP_DONE:  # the record of it was forgotten before the event
+        return f"{last.outcome.replace('_', ' ') or 'cleaned'} {ago} ago{_cause(told, 'because')} ({last.detail})"
+    return f"off the books since {ago} ago ({last.detail}): nobody will clean it"
 
 
-def _summary_of_keep(told: Story, clock_ms: int) -> str:
+def _summary_of_keep(told: Story, last: Event | None, view: ReadView) -> str:
     """Of a name without a resource, which was kept, or whose last generation met a kept target."""
-    last = told.events[-1] if told.events and KEPT in told.events[-1].outcomes else None
-    ended = "" if last is None else f"its last use ended {_span(clock_ms - last.at_ms)} ago: {last.detail}"
-    if last is not None and len(set(last.outcomes)) > 1:
-        ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
+    ended = ""
+    if last and (KEPT in last.outcomes or last.holder):  # the end of a mere reader is no news
+        how = last.detail if KEPT in last.outcomes else f"forgotten {last.detail}"
+        ended = f"its last use ended {_since(last.at_ms, view)} ago: {how}"
+        if len(set(last.outcomes)) > 1:
+            ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
     if told.kept_ms is None:
         return f"{ended}; the cluster remembers no keep under this name"
-    kept = f"kept {_span(clock_ms - told.kept_ms)} ago, and not cleaned until `lease acquire --unkeep`"
+    kept = f"kept {_since(_kept_ms(told, view), view)} ago, and not cleaned until `lease acquire --unkeep`"
     return f"{kept}; {ended}" if ended else kept
+
+
+def _kept_ms(told: Story, view: ReadView) -> int:
+    """A keep records only its second. An event within that second tells more."""
+    second_ms = told.kept_ms or 0
+    within = (each.at_ms for each in told.events if second_ms <= each.at_ms < second_ms + 1_000)
+    return max(within, default=min(second_ms + 999, view.clock_ms))
+
+
+def _cause(told: Story, conjunction: str) -> str:
+    """A clause that says what ended the resource's use. It is empty if that is no longer remembered."""
+    last = told.ended_leases[-1] if told.ended_leases else None
+    for each in reversed(told.events):
+        if each.type is EventType.GRACE_ENDED and each.at_ms >= (last.ended_ms if last else 0):
+            return f", {conjunction} {each.holder or 'an operator'} ordered its cleanup ({each.detail})"
+    if last is None:
+        return ""
+    details = {each.lease_id: each.detail for each in told.events if each.type is EventType.LEASE_RELEASED}
+    how = "expired" if last.state is LeaseState.EXPIRED else "was released"
+    by = details.get(last.id, "").removeprefix(last.end_reason)
+    lease = "its ticket" if last.kind == TICKET else f"the lease of {last.holder}"
+    return f", {conjunction} {lease} {how}{by}"
+
+
+def _since(at_ms: int, view: ReadView) -> str:
+    """By the wall clock where that is known, because cluster time stands still during an outage."""
+    then_ms = view.machine.time_of_day(at_ms)
+    return _span(view.machine.time_of_day(view.clock_ms) - then_ms if then_ms else view.clock_ms - at_ms)
 
 
 def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:
@@ -508,7 +536,8 @@ def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:
     return f"; {when} the last one ends it is {'partly ' if spared else ''}cleaned{ordered}{spared}"
 
 
-def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_ms: int) -> str:
+def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str:
+    clock_ms, grace_ms = view.clock_ms, view.machine.grace_ms(resource)
     kept = f"; {told.kept_by} made it permanent, so it is never cleaned" if told.kept_by else ""
     if resource.state is ResourceState.LIVE:
         names = list(dict.fromkeys(each.holder for each in told.leases))
@@ -516,7 +545,7 @@ def _summary_of_resource(resource: Resource, told: Story, clock_ms: int, grace_m
         holders = ", ".join(names[:HOLDERS_NAMED_MAX]) + more
         after = kept or _after_last_lease(resource, told, grace_ms)
         return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{after}"
-    since = f"an orphan for {_span(clock_ms - resource.orphaned_ms)}"
+    since = f"an orphan for {_since(resource.orphaned_ms, view)}{_cause(told, 'since')}"
     if kept:
         return since + kept
     if resource.steps is not None and resource.steps.done:

@@ -340,7 +340,8 @@ async def _story(visit: Visit) -> Any:
 
 async def _endings(visit: Visit, story: Any) -> list[Any]:
     """The history's rows of a resource that has ended, by step. Without a storage there are none."""
-    since_ms = story.resource.created_wall_ms or min((each.at_wall_ms for each in story.history), default=0)
+    leased_ms = [each.created_wall_ms for each in story.ended_leases]  # an earlier use of the name ended before that
+    since_ms = max(leased_ms, default=0) or min((each.at_wall_ms for each in story.history), default=0)
     fields = {"namespace": visit.get("ns"), "resource": visit.get("name"), "page_size": GLANCE_ROWS_MAX}
     found, _ = await _ask(visit, "CleanupService.ListHistory", since_wall_ms=since_ms, **fields)
     rows = found.rows if found else ()

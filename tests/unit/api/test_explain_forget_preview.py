@@ -25,14 +25,14 @@ async def test_explain_covers_resource_lifecycle(api: Stand) -> None:
     assert [each.id for each in told.resource.leases] == [lease.id]
     await api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id))
     told = await explained()
-    assert told.summary.startswith("an orphan for 0s; not cleaned yet because it is left alone")
+    assert told.summary.startswith("an orphan for 0s, since the lease of ann was released; not cleaned yet because")
     assert [(each.holder, each.end_reason) for each in told.ended_leases] == [("ann", "released")]
     api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
     token = claim(api).token
     assert (await explained()).summary.endswith("being cleaned by n1 (attempt 1)")
     api.gateway.apply(ReportCleanup("default", "uploads/42", token, ReportResult.DONE))
     told = await explained()
-    assert told.summary == f"deleted file:/uploads/42 0s ago by handler 'file' under token {token}, in attempt 1"
+    assert told.summary == "deleted file:/uploads/42 0s ago, because the lease of ann was released"
     assert told.history[-1].detail == "attempt 1 by n1"
     told_of_other = await refusal(
         api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42", generation=1 << 40))

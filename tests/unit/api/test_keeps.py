@@ -59,7 +59,7 @@ async def test_explain_and_reacquire_report_keep(api):
 
 async def test_keep_is_explained_after_events_expire(api):
     await use(api, "r", "a", keep=True)
-    api.gateway.apply(at_ms=api.gateway.clock_ms + 8 * 86_400_000)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 8 * 86_400_000 + 1_000)
     api.gateway.machine._state.events.clear()
     assert (await explain(api)).summary == "kept 8d ago, and not cleaned until `lease acquire --unkeep`"
 

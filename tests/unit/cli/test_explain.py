@@ -7,7 +7,12 @@ import pytest
 
 from garbagetruck.cli.commands.resource import story_fields, story_lines
 from garbagetruck.cli.output.events import detail_of
+from garbagetruck.cli.output.render import local_time
+from garbagetruck.cli.output.shapes import time_of
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ReportCleanup
+from tests.support.orphans import claim, trashed
 from tests.unit.cli.running import fields, output_of
 
 CLOCK_MS = 1_000_000
@@ -105,3 +110,32 @@ async def test_milliseconds_appear_only_in_json(api):
 )
 def test_event_detail_is_worded_but_user_text_kept(kind, stored, shown):
     assert detail_of(Event(1, 15_624, kind, detail=stored)) == shown
+
+
+@pytest.mark.parametrize(
+    ("lines", "cause"),
+    [
+        ((), "the lease of ann expired"),
+        (("lease release --holder ann --own",), "the lease of ann was released"),
+        (("lease release --holder ann --reason stuck",), r"the lease of ann was released by \S+: stuck"),
+        (("lease release --holder ann --own", "cleanup now a --reason gdpr -y"), r"\S+ ordered its cleanup \(gdpr\)"),
+    ],
+)
+async def test_first_line_says_why_it_went(api, lines, cause):
+    await output_of(api, "lease acquire a --ttl 1m --holder ann --cleanup file:path=a")
+    for line in lines:
+        await output_of(api, line)
+    for _ in range(2):
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 61_000)
+    assert re.match(rf"a: an orphan for \w+, since {cause};", await output_of(api, "resource explain a"))
+    api.gateway.apply(ReportCleanup("default", "a", claim(api, "a").token, ReportResult.DONE))
+    assert re.match(rf"a: deleted file:/a 0s ago, because {cause}\n", await output_of(api, "resource explain a"))
+
+
+@pytest.mark.parametrize(("until_ms", "words"), [(1_000_000_000_000, "was in"), (4_000_000_000_000, "in")])
+async def test_first_line_has_the_trashs_time_as_the_other_lines(api, until_ms, words):
+    await trashed(api, "a", until_ms)
+    first, *others = (await output_of(api, "resource explain a")).splitlines()
+    said = f"{words} the trash until {local_time(time_of(until_ms))}"
+    assert first.startswith(f"a: {said}: ")
+    assert f"  {said}" in others[-1]

@@ -3,8 +3,10 @@
 import json
 import shlex
 
+import pytest
+
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import KeepCleanup, ReportCleanup
+from garbagetruck.cluster.machine.operations import KeepCleanup, KeepTarget, ReportCleanup
 from tests.support.orphans import claim
 from tests.unit.cli.running import as_printed, fields, names, output_of
 
@@ -88,7 +90,7 @@ async def test_i13_each_step_shows_its_outcome(api):
     watch = "watch --from 1 --limit 1 --resource copy --type resource_forgotten"
     assert "kept > deleted" in await output_of(api, watch)
     assert (await fields(api, watch))["step_outcomes"] == ["kept", "deleted"]
-    assert "1 kept" in await output_of(api, "status")
+    assert "1 kept target passed over" in await output_of(api, "status")
 
 
 async def test_forgetting_keeps_needs_confirmation(api):
@@ -119,3 +121,58 @@ async def test_held_resource_summary_promises_no_cleanup(api):
     headline = (await output_of(api, "resource explain a")).splitlines()[0]
     assert "ends it is cleaned" not in headline
     assert "held" in headline or "hold" in headline
+
+
+def delete(api, name):
+    later(api)
+    api.gateway.apply(ReportCleanup("default", name, claim(api, name).token, ReportResult.DONE))
+
+
+@pytest.mark.parametrize("state", ["live", "orphaned", "cleaned"])
+async def test_i13_another_target_of_a_kept_name_is_not_offered_as_the_kept_one(api, state):
+    await kept(api, "a")
+    lease = await fields(api, "lease acquire a --ttl 1m --cleanup file:path=other")
+    if state != "live":
+        await output_of(api, f"lease release {lease['id']}")
+    if state == "cleaned":
+        delete(api, "a")
+    explained = await output_of(api, "resource explain a")
+    assert "; another thing of this name was kept" in explained.splitlines()[0]
+    erased = await output_of(api, "cleanup now a --reason r -y", {"live": 5, "orphaned": 0, "cleaned": 4}[state])
+    for said in explained, erased:
+        assert "--cleanup HANDLER:KEY=VALUE" in said
+        assert "path=other" not in said
+
+
+async def test_kept_target_that_is_leased_again_is_offered_for_erasure(api):
+    await kept(api, "a")
+    await output_of(api, "lease acquire a --ttl 1m --cleanup file:path=a")
+    said = await output_of(api, "resource explain a")
+    assert ("--cleanup file:path=a " in said, "another thing" in said) == (True, False)
+
+
+@pytest.mark.parametrize("path", ["a", "other"])
+async def test_i13_name_that_was_deleted_and_then_kept_is_called_kept(api, path):
+    await used(api, "a", f"--cleanup file:path={path}")
+    delete(api, "a")
+    await kept(api, "a")
+    assert (await output_of(api, "resource explain a")).startswith("a: kept 0s ago")
+
+
+async def test_i13_target_that_was_deleted_and_kept_without_a_lease_is_called_kept(api):
+    await used(api, "a", "--cleanup file:path=a")
+    delete(api, "a")
+    cleanup = api.gateway.machine.resource("default", "a").cleanup
+    api.gateway.apply(
+        KeepTarget(entered_ms=api.gateway.clock_ms, namespace="default", holder="h", name="a", cleanup=cleanup)
+    )
+    summary = (await fields(api, "resource explain a"))["summary"]
+    assert summary.startswith("kept 0s ago")
+    assert "; before that: deleted file:/a" in summary
+
+
+async def test_forgotten_use_of_a_kept_name_is_told(api):
+    await kept(api, "a")
+    await used(api, "a", "--cleanup file:path=other")
+    await output_of(api, "resource forget a --reason mistake --yes")
+    assert (await fields(api, "resource explain a"))["summary"].endswith(": mistake")

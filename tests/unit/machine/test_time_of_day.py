@@ -2,10 +2,12 @@
 
 import pytest
 
+from garbagetruck.cluster.api.translate import summary_of
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import EventType, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import restored, state_of
-from tests.support.machine_driver import MEMBER, MachineDriver
+from tests.support.machine_driver import MEMBER, MachineDriver, file
 
 TWO = 1_798_160_400_000
 """A night, at two."""
@@ -74,3 +76,16 @@ def test_restore_keeps_past_times_of_day(log: MachineDriver) -> None:
     log.enter_epoch()
     assert hours(log, EventType.LEADER_CHANGED)[-1] == TWO + 5_000 + HOUR_MS
     assert hours(log, EventType.LEASE_ACQUIRED) == [TWO + 5_000]
+
+
+def test_summary_counts_an_outage_in_what_was_long_ago(log: MachineDriver) -> None:
+    log.pass_time(1_500)
+    log.release(log.lease("orphan", cleanup=file("o")).id)
+    log.release(log.lease("kept", cleanup=file("k")).id, keep=True)
+    log.pass_time(100)
+    log.wall_ms += 6 * HOUR_MS
+    log.enter_epoch("n2")
+    log.pass_time(1_000)
+    view = ReadView(log.machine, log.at_ms, 0, 0)
+    assert summary_of(log.machine.story("default", "orphan", log.at_ms), view).startswith("an orphan for 6h,")
+    assert summary_of(log.machine.story("default", "kept", log.at_ms), view).startswith("kept 6h ago")

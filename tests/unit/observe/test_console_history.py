@@ -11,6 +11,7 @@ from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.cluster.observe.console import history
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import Gap
+from garbagetruck.v1 import lease_pb2
 from tests.support.console import GRANTS, HOSTILE, MARKUP, TOKENS
 from tests.support.history import NOON_MS, Recorded, row
 from tests.support.orphans import claim, orphan
@@ -142,6 +143,21 @@ async def test_unreadable_history_is_not_called_empty(site, recorded, monkeypatc
     monkeypatch.setattr(history, "ANSWER_WAIT_S", 0.01)
     page = await site.get("/")
     assert ("history gave no answer" in page.text, names(page)) == (True, ["a"])
+
+
+async def test_i13_page_of_a_name_shows_no_ending_of_its_earlier_use(site, recorded):
+    site.api.gateway.apply(at_ms=site.api.gateway.clock_ms + 1, unix_ms=NOON_MS + 30_000)
+    site.wait(1)
+    await site.lease("a", release=True)
+    site.wait(2_001)
+    delete(site, "a")
+    await recorded.add(row("a", 32_002, generation=site.resource("a").generation, removed_bytes=7))
+    assert "Freed" in (await site.get("/r/default/a")).text
+    site.wait(1_000)
+    lease = await site.lease("a")
+    await site.api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id, keep_resource=True))
+    text = (await site.get("/r/default/a")).text
+    assert ("a kept in namespace" in text, "Freed" in text) == (True, False)
 
 
 async def test_tenant_sees_only_its_rows(tmp_path):
