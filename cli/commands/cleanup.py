@@ -186,16 +186,10 @@ def list_(
     """
     outcomes = [CleanupOutcome(each) for each in read_choices(outcome, OUTCOMES, "outcome")]
     states = _states(state or [], of_record=bool(since or until or ENDINGS.intersection(outcomes)))
-    filters = {
-        "resource": resource,
-        "target": target,
-        "outcomes": outcomes,
-        "all_namespaces": invocation.all_namespaces,
-        **period(since, until),
-    }
+    filters = {"resource": resource, "target": target, "outcomes": outcomes, **period(since, until)}
 
     def listing(truck: Truck, size: int) -> Listing[PendingCleanup]:
-        return invocation.listing(truck, states, size, **filters)
+        return invocation.listing(truck, states, size, all_namespaces=invocation.all_namespaces, **filters)
 
     if ResourceState.CLEANED in states:
         _print_record(invocation, listing)

@@ -146,9 +146,9 @@ def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
         yield "The history has recorded nothing yet, so it does not tell what was deleted."
         yield f"If that lasts, storage.history_retention is 0, or {advised(invocation, 'status')} names the cause."
         return
-    yield words.reach_words(found.history_since_wall_ms, found.history_until_wall_ms, _written)
+    yield words.reach_words(found.history_since_wall_ms, found.history_until_wall_ms, shapes.local)
     for gap in found.gaps:
-        yield f"Warning: it {words.gap_words(gap.since_wall_ms, gap.until_wall_ms, gap.reason, _written)}"
+        yield f"Warning: it {words.gap_words(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.local)}"
     if found.limited_by_grant:
         yield words.LIMITED_BY_GRANT
 
@@ -162,7 +162,3 @@ def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has
         pending = advised(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
         yield f"A cleanup that has deleted only a part has not ended; {pending} shows those."
     yield from words.target_hints(target)
-
-
-def _written(wall_ms: int) -> str:
-    return local_time(shapes.time_of(wall_ms))

@@ -1,7 +1,6 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
 import os
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +11,7 @@ import typer
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import format_moment, printable
 from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments.cleanups import about, kept_cleanups
 from garbagetruck.cli.arguments.flags import (
@@ -347,9 +346,6 @@ def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a m
 
 # -- The output of `explain` -------------------------------------------------------------------------------------------
 
-UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000))
-TRASH_TIME = r"in the trash until (\d{4}-\d\d-\d\dT[\d:]{8}Z)"
-"""The summary has it in UTC, and all other lines have local times."""
 TRASH_MAY_DIFFER = (
     "The cluster does not learn of a restore or a purge. To see what is there now: garbagetruck trash list --root ROOT"
 )
@@ -384,11 +380,14 @@ def _ended(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
 
 
 def story_lines(name: str, story: Story) -> list[str]:
-    lines = [f"{name}: " + re.sub(TRASH_TIME, lambda at: shapes.in_trash({"trash_until_at": at[1]}), story.summary)]
-    if any(each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None):
-        lines += [TRASH_MAY_DIFFER]
+    summary = story.summary
+    trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
+    for until_ms in trash_times:  # the summary has them in UTC, and all other lines have local times
+        here = shapes.in_trash({"trash_until_at": shapes.moment(until_ms)})
+        summary = summary.replace(f"in the trash until {format_moment(until_ms)}", here)
+    lines = [f"{name}: {summary}", *([TRASH_MAY_DIFFER] if trash_times else [])]
     if story.kept:
-        when = story.kept_wall_ms and f" on {_local(story.kept_wall_ms)}"
+        when = story.kept_wall_ms and f" on {shapes.local(story.kept_wall_ms)}"
         lines += ["", f"A thing of this name was kept{when or ''}, and is not cleaned. {ERASING}"]
     resource = story.resource
     if resource is not None:
@@ -428,7 +427,7 @@ def _expected(resource: Resource) -> str:
         return f"not by itself{f' ({end.description})' if end else ''}"
     if end.kind == Wait.LEASE:
         return f"after its use ({end.description})"
-    day = f", on {_local(end.at_wall_ms)}" if end.at_wall_ms else ""
+    day = f", on {shapes.local(end.at_wall_ms)}" if end.at_wall_ms else ""
     return f"in {format_remaining(end.in_ms)}{day} ({end.description})" if end.in_ms else f"now ({end.description})"
 
 
@@ -437,11 +436,10 @@ def _named(lease: LeaseSummary) -> str:
 
 
 def _describe_end(lease: LeaseSummary, clock_ms: int) -> str:
-    lived_ms = (
-        lease.ended_wall_ms - lease.created_wall_ms if lease.created_wall_ms else lease.ended_ms - lease.created_ms
-    )
+    lived_ms = lease.created_wall_ms and lease.ended_wall_ms - lease.created_wall_ms
+    lived_ms = lived_ms or lease.ended_ms - lease.created_ms
     lived = f", {_about(lived_ms)} after it was acquired" if lease.created_ms else ""
-    when = _local(lease.ended_wall_ms) or f"{_about(clock_ms - lease.ended_ms)} ago"
+    when = shapes.local(lease.ended_wall_ms) or f"{_about(clock_ms - lease.ended_ms)} ago"
     return f"{lease.end_reason} {when}{lived}"
 
 
@@ -457,11 +455,5 @@ def _describe_renewal(lease: LeaseSummary, clock_ms: int) -> str:
     return f"{what} {_about(clock_ms - lease.renewed_ms)} ago, {ends}"
 
 
-def _local(wall_ms: int) -> str:
-    return local_time(shapes.moment(wall_ms))
-
-
 def _about(span_ms: int) -> str:
-    """Format a span in the largest unit that fits twice, rounded down."""
-    unit, size_ms = next(((unit, size) for unit, size in UNITS_MS if span_ms >= 2 * size), ("s", 1_000))
-    return f"{max(0, span_ms) // size_ms}{unit}"
+    return format_remaining(max(0, span_ms) // 1_000 * 1_000)

@@ -526,25 +526,22 @@ def _point(at: str | None) -> "Point":
 # -- The restore's report ----------------------------------------------------------------------------------------------
 
 REPORT = (Column("RESTORED", "what"), Column("", "value"))
+NOT_IN_REPORT = ("source", "wait_ms", "may_be_missing", "doubt", "next")
 UNIT = Path("/etc/systemd/system/garbagetruck.service")
 
 
 def _print_restored(invocation: Invocation, fields: Fields) -> None:
     if invocation.output in {"table", "wide"}:
-        rows = [{"what": key.replace("_", " "), "value": value} for key, value in _flat(fields) if value is not None]
+        flat = {f"from_{key}": value for key, value in fields["source"].items()}
+        flat |= {key: value for key, value in fields.items() if key not in NOT_IN_REPORT}
+        flat["wait"] = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
+        rows = [{"what": key.replace("_", " "), "value": value} for key, value in flat.items() if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
         note(fields["may_be_missing"], fields["doubt"])
         for step, each in enumerate(fields["next"], start=1):
             note(f"{step}. {each}")
     else:
         print_done(invocation.output, fields, "data_dir", "")
-
-
-def _flat(fields: Fields) -> list[tuple[str, object]]:
-    plain = [(key, value) for key, value in fields.items() if not isinstance(value, dict | list)]
-    source = [(f"from_{key}", value) for key, value in fields["source"].items()]
-    wait = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
-    return [*source, *(each for each in plain if each[0] not in {"may_be_missing", "doubt", "wait_ms"}), ("wait", wait)]
 
 
 def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:

@@ -179,8 +179,7 @@ def _room(found: ClusterStatus) -> Iterator[str]:
 
 
 def _purged_early(space: Space) -> str:
-    latest = shapes.moment(space.purged_early_wall_ms)
-    when = f" (last at {local_time(latest)})" if latest else ""
+    when = f" (last at {shapes.local(space.purged_early_wall_ms)})" if space.purged_early_wall_ms else ""
     return f"{counted(space.purged_early, 'thing')} purged early for lack of space{when}"
 
 

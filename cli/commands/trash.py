@@ -62,9 +62,8 @@ class Chosen(Invocation):
         period(self.since, self.until)
         if not (everything or self.all or paths or self.prefix or self.since or self.until):
             raise typer.BadParameter("nothing is chosen; give a PATH, --prefix, --since, --until or --all")
-        return Selection(
-            paths or (), self.prefix, self.since and self.since.first_ms, self.until and self.until.last_ms
-        )
+        since_ms = self.since.first_ms if self.since else None
+        return Selection(paths or (), self.prefix, since_ms, self.until.last_ms if self.until else None)
 
 
 @command(
@@ -109,7 +108,8 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
         versions = Counter(each.path for each in found.entries if each.path)
         for entry in done:
             if versions[entry.path] > 1:
-                note(_version(entry, versions[entry.path]))
+                which = f"the newest of {versions[entry.path]} versions, trashed at {shapes.local(entry.trashed_ms)}"
+                note(f"{entry.path}: this is {which}; --until chooses an older one")
         code = _report(invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored")
         if found.missing:
             note("What was purged cannot come back. If a floor of free space purged it early, the log names its path.")
@@ -232,11 +232,6 @@ def _amount(entries: Sequence[Entry]) -> str:
     files = [f"{counted(len(sizes), 'file')} ({counted(sum(sizes), 'byte')})"] if sizes else []
     folders = [counted(len(entries) - len(sizes), "folder")] if len(entries) > len(sizes) else []
     return " and ".join(files + folders) or "nothing"
-
-
-def _version(entry: Entry, count: int) -> str:
-    trashed = local_time(shapes.moment(entry.trashed_ms))
-    return f"{entry.path}: this is the newest of {count} versions, trashed at {trashed}; --until chooses an older one"
 
 
 def _enclosed(trash: RootTrash, path: str, folder: Entry) -> str:

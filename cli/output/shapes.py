@@ -35,6 +35,11 @@ def moment(wall_ms: int) -> str | None:
     return time_of(wall_ms) if wall_ms else None
 
 
+def local(wall_ms: int) -> str:
+    """The same for people, in the local zone. Empty for 0."""
+    return local_time(moment(wall_ms))
+
+
 def _exact_moment(wall_ms: int) -> str | None:
     return dt.datetime.fromtimestamp(wall_ms / 1_000, dt.UTC).isoformat(timespec="milliseconds") if wall_ms else None
 

@@ -21,7 +21,6 @@ from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import (
     KEPT,
     AnswerKind,
-    Claim,
     CleanupOutcome,
     CleanupSpec,
     Event,
@@ -29,7 +28,6 @@ from garbagetruck.cluster.machine.model import (
     HandlerAnswer,
     Labels,
     LeaseState,
-    Outcomes,
     Resource,
     ResourceState,
     Tombstone,
@@ -127,13 +125,9 @@ def event_message(event: Event, machine: Queries) -> event_pb2.Event:
         at_wall_ms=machine.time_of_event(event),
         cleanup_outcome=OUTCOMES[event.outcome],
         target=machine.target_of(event) if event.outcome else "",
-        step_outcomes=_step_outcomes(event.outcomes),
+        step_outcomes=[OUTCOMES[each] for each in event.outcomes] or None,
         trash_until_wall_ms=event.trash_until_ms,
     )
-
-
-def _step_outcomes(outcomes: Outcomes) -> list[event_pb2.CleanupOutcome.ValueType] | None:
-    return [OUTCOMES[each] for each in outcomes] if outcomes else None
 
 
 def event_types(numbers: Iterable[int]) -> frozenset[EventType]:
@@ -183,7 +177,7 @@ def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.Cl
 def ending_of(cleaned: Tombstone) -> str:
     """How a cleanup ended, in a sentence that names its target."""
     outcome = cleaned.outcome if cleaned.claim_token else CleanupOutcome.SETTLED
-    told = _ending(outcome, cleaned.cleanup.target, _own_trash_until_ms(cleaned))
+    told = _ending(outcome, cleaned.cleanup.target, cleaned.trash[-1] if cleaned.trash else 0)
     if outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts > 1:
         return f"{told} (an earlier attempt may have deleted it)"
     return told
@@ -209,10 +203,6 @@ def _in_trash(until_ms: int) -> str:
 def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
     """One for each cleanup, and then zeros without end."""
     return chain(record.trash, repeat(0))
-
-
-def _own_trash_until_ms(cleaned: Tombstone) -> int:
-    return cleaned.trash[-1] if cleaned.trash else 0
 
 
 def progress_of(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None = None) -> str:
@@ -244,14 +234,14 @@ def resource_message(
             cleanup=cleanup_spec(resource.cleanup),
             target=resource.cleanup.target,
             fencing_token=max(resource.fencing_token, resource.claim_token),
-            labels=_map(resource.labels),
+            labels=dict(resource.labels),
             cleaned_ms=resource.cleaned_ms,
             attempts=resource.attempts,
             cleaned_wall_ms=machine.time_of_day(resource.cleaned_ms),
             cleanup_outcome=OUTCOMES[overall(resource.outcomes or (resource.outcome,))],
             outcome_detail=_endings_of(resource),
             steps=steps_of(resource),
-            step_outcomes=_step_outcomes(resource.outcomes),
+            step_outcomes=[OUTCOMES[each] for each in resource.outcomes],
             trash_until_wall_ms=max(resource.trash, default=0),
         )
     message = resource_pb2.Resource()
@@ -302,7 +292,11 @@ def _write_shared(
 ) -> None:
     """Set the fields that both messages have."""
     machine = view.machine
-    _write_end(message.expected_end, machine.expected_end(resource, missing), view)
+    end, told = machine.expected_end(resource, missing), message.expected_end
+    told.kind, told.description = end.kind, description_of(end)
+    if end.until_ms:
+        told.at_ms, told.at_wall_ms = end.until_ms, machine.time_of_day(end.until_ms)
+        told.in_ms = max(0, end.until_ms - view.clock_ms)
     if resource.labels:
         message.labels.update(dict(resource.labels))
     message.namespace = resource.namespace
@@ -320,17 +314,10 @@ def _write_shared(
     if resource.last_error:
         message.last_error = resource.last_error
     if resource.claim is not None:
-        message.claim.CopyFrom(claim_message(resource.claim))
+        message.claim.CopyFrom(message_of(resource_pb2.Claim, resource.claim))
     if machine.is_in_doubt(resource):
         message.in_doubt = True
     _write_steps(message, resource)
-
-
-def _write_end(message: resource_pb2.ExpectedEnd, end: Obstacle, view: ReadView) -> None:
-    message.kind, message.description = end.kind, description_of(end)
-    if end.until_ms:
-        message.at_ms, message.at_wall_ms = end.until_ms, view.machine.time_of_day(end.until_ms)
-        message.in_ms = max(0, end.until_ms - view.clock_ms)
 
 
 def _write_steps(message: resource_pb2.Resource | cleanup_pb2.Cleanup, record: Resource | Tombstone) -> None:
@@ -352,7 +339,7 @@ def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
     message.outcome, message.outcome_detail = OUTCOMES[cleaned.outcome], ending_of(cleaned)
     message.last_holder = cleaned.last_holder
     message.fencing_token = cleaned.claim_token
-    message.trash_until_wall_ms = _own_trash_until_ms(cleaned)
+    message.trash_until_wall_ms = cleaned.trash[-1] if cleaned.trash else 0
     message.cleaned_ms, message.cleaned_wall_ms = cleaned.cleaned_ms, machine.time_of_day(cleaned.cleaned_ms)
     _write_spec(message.spec, cleaned.cleanup)
     _write_steps(message, cleaned)
@@ -385,12 +372,6 @@ def steps_of(record: Resource | Tombstone) -> list[cleanup_spec_pb2.CleanupStep]
     ]
 
 
-def claim_message(claim: Claim) -> resource_pb2.Claim:
-    return resource_pb2.Claim(
-        token=claim.token, deadline_ms=claim.deadline_ms, attempt=claim.attempt, executor=claim.executor
-    )
-
-
 def _hold_messages(resource: Resource, machine: Queries) -> Iterator[resource_pb2.Hold]:
     ends = dict(resource.hold_ends)
     for hold in resource.holds:
@@ -410,10 +391,6 @@ def resource_states(numbers: Iterable[int], allowed: frozenset[ResourceState]) -
             raise invalid(f"states[{position}]", f"is {number}; it must be one of {names}")
         wanted.add(state)
     return frozenset(wanted)
-
-
-def _map(pairs: Labels) -> dict[str, str] | None:
-    return dict(pairs) if pairs else None
 
 
 # -- Stories -----------------------------------------------------------------------------------------------------------

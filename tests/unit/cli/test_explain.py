@@ -54,7 +54,7 @@ def test_text_shows_lease_renewal_and_end() -> None:
     lines = story_lines("r", story((alone, kept), (ended, older)))
     assert "  ann  l1  token 7  renewed 3s ago, ends in 26s unless it is renewed" in lines
     assert "  ann  l2  token 7  session s1 renewed 10s ago, ends in 20s unless it is renewed" in lines
-    assert "  ann  l3  token 7  expired 45s ago, 9m after it was acquired" in lines
+    assert "  ann  l3  token 7  expired 45s ago, 9m15s after it was acquired" in lines
     assert "  ann  l4  token 7  expired 45s ago" in lines
 
 
@@ -81,11 +81,11 @@ def test_fields_give_lease_times_in_cluster_time() -> None:
     assert (first["end_reason"], second["lived_ms"]) == ("expired", None)
 
 
-def test_duration_uses_largest_unit_that_fits_twice() -> None:
+def test_lease_times_are_written_as_the_other_spans() -> None:
     spans = (-5, 999, 119_999, 120_000, 7_199_999, 7_200_000, 172_799_999, 172_800_000)
     ended = tuple(lease("l", ended_ms=CLOCK_MS - span) for span in spans)
     lines = story_lines("r", story((), ended))[-len(spans) :]
-    assert [line.split()[-2] for line in lines] == ["0s", "0s", "119s", "2m", "119m", "2h", "47h", "2d"]
+    assert [line.split()[-2] for line in lines] == ["0s", "0s", "1m59s", "2m", "1h59m", "2h", "1d23h", "2d"]
 
 
 async def test_milliseconds_appear_only_in_json(api):
