@@ -18,6 +18,7 @@ from garbagetruck.base.waits import REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine.expectations import if_released
 from garbagetruck.cluster.machine.model import (
     KEPT,
     AnswerKind,
@@ -347,9 +348,7 @@ def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
 
 
 def cleanup_spec(spec: CleanupSpec) -> cleanup_spec_pb2.CleanupSpec:
-    message = cleanup_spec_pb2.CleanupSpec()
-    _write_spec(message, spec)
-    return message
+    return cleanup_spec_pb2.CleanupSpec(handler=spec.handler, parameters=dict(spec.parameters))
 
 
 def _write_spec(message: cleanup_spec_pb2.CleanupSpec, spec: CleanupSpec) -> None:
@@ -475,9 +474,8 @@ def _summary_of_keep(told: Story, last: Event | None, view: ReadView) -> str:
 
 def _kept_ms(told: Story, view: ReadView) -> int:
     """A keep records only its second. An event within that second tells more."""
-    second_ms = told.kept_ms or 0
-    within = (each.at_ms for each in told.events if second_ms <= each.at_ms < second_ms + 1_000)
-    return max(within, default=min(second_ms + 999, view.clock_ms))
+    last_ms = min((told.kept_ms or 0) + 999, view.clock_ms)
+    return max((each.at_ms for each in told.events if each.at_ms // 1_000 == last_ms // 1_000), default=last_ms)
 
 
 def _cause(told: Story, conjunction: str) -> str:
@@ -501,26 +499,27 @@ def _since(at_ms: int, view: ReadView) -> str:
     return _span(view.machine.time_of_day(view.clock_ms) - then_ms if then_ms else view.clock_ms - at_ms)
 
 
-def _after_last_lease(resource: Resource, told: Story, grace_ms: int) -> str:
+def _after_last_lease(resource: Resource, told: Story, machine: Queries) -> str:
     """What happens to a resource that is in use, as the end of a sentence."""
     if resource.cleanup is None:
         return "" if told.kept_ms is None else "; it was kept, so it is not cleaned"
     if other := next((each for each in told.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last one it is not cleaned, because {description_of(other)}"
-    when = "as soon as" if resource.grace_ended else f"{_span(grace_ms)} after"
-    ordered = ", by an operator's order" if resource.grace_ended else ""
+    grace, short = (_span(machine.grace_ms(each)) for each in (resource, if_released(resource)))
+    when = f"{grace} after the last one ends" if short == grace else f"{short} after a release ({grace} after expiry)"
+    when, ordered = ("as soon as the last one ends", ", by an operator's order") if resource.grace_ended else (when, "")
     spared = f"; kept: {', '.join(told.kept_targets)}" if told.kept_targets else ""
-    return f"; {when} the last one ends it is {'partly ' if spared else ''}cleaned{ordered}{spared}"
+    return f"; {when} it is {'partly ' if spared else ''}cleaned{ordered}{spared}"
 
 
 def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str:
-    clock_ms, grace_ms = view.clock_ms, view.machine.grace_ms(resource)
+    clock_ms = view.clock_ms
     kept = f"; {told.kept_by} made it permanent, so it is never cleaned" if told.kept_by else ""
     if resource.state is ResourceState.LIVE:
         names = list(dict.fromkeys(each.holder for each in told.leases))
         more = ", ..." if len(names) > HOLDERS_NAMED_MAX or len(told.leases) < len(resource.leases) else ""
         holders = ", ".join(names[:HOLDERS_NAMED_MAX]) + more
-        after = kept or _after_last_lease(resource, told, grace_ms)
+        after = kept or _after_last_lease(resource, told, view.machine)
         return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{after}"
     since = f"an orphan for {_since(resource.orphaned_ms, view)}{_cause(told, 'since')}"
     if kept:
@@ -528,9 +527,8 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
     if resource.steps is not None and resource.steps.done:
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
     if resource.interrupted is not None:
-        since += (
-            f", with {counted(resource.interrupted.step, 'cleanup')} done before a restore; the first is asked again"
-        )
+        done = counted(resource.interrupted.step, "cleanup")
+        since += f", with {done} done before a restore; the first is asked again"
     progress = progress_of(resource, told.answer, clock_ms)
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
         before = f"; before that: {progress}" if progress else ""

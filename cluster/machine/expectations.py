@@ -12,7 +12,7 @@ from garbagetruck.base.kinds import HEARTBEAT, TICKET
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import kinds, obstacles, overdue, resources
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
-from garbagetruck.cluster.machine.model import LIVE, Resource
+from garbagetruck.cluster.machine.model import LIVE, LeaseEnds, Resource
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.state import State
 
@@ -60,4 +60,11 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
 
 def _then_grace(state: State, resource: Resource, event: str) -> str:
     grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
+    if grace_ms and resource.is_scratch and (short_ms := state.grace_ms(if_released(resource))) != grace_ms:
+        return f"{event}, then {format_duration(grace_ms)} of grace; after a release it is {format_duration(short_ms)}"
     return f"{event}, then {format_duration(grace_ms)} of grace" if grace_ms else event
+
+
+def if_released(resource: Resource) -> Resource:
+    """For asking what its grace would be then: finished scratch has its own."""
+    return replace(resource, leases=(), ends=resource.ends or LeaseEnds(""))

@@ -4,6 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import TICKET_HOLDER
+from garbagetruck.cluster.api.translate import story_message
+from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import CleanupSettings, ResourceState, Succession
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
@@ -133,3 +135,16 @@ def test_it_is_unset_by_default_and_has_bounds(log):
     log.settings("other")
     assert log.machine.namespace("other").scratch_grace_ms is None
     refused(setting(log, scratch_ms=-1), Reason.INVALID_ARGUMENT)
+
+
+def test_explain_names_both_graces_until_the_lease_has_ended(log):
+    def told():
+        return story_message(log.machine.story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None)
+
+    made = lease(log)
+    assert told().summary.endswith("; 10s after a release (15m after expiry) it is cleaned")
+    assert told().resource.expected_end.description.endswith("then 15m of grace; after a release it is 10s")
+    log.release(made)
+    assert (told().resource.grace_ms, "left alone for 10s" in told().summary) == (SHORT_MS, True)
+    lease(log, "other", is_drawn=False)
+    assert told().summary.endswith("; 15m after the last one ends it is cleaned")
