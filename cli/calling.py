@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from urllib.parse import unquote
 
 import typer
+from typing_extensions import override
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
@@ -31,8 +32,21 @@ from garbagetruck.client.records.overview import Grant
 
 T = TypeVar("T")
 
+
+class Notes(logging.Handler):
+    """Prints what the client logs."""
+
+    def __init__(self, prefix: str = "") -> None:
+        super().__init__()
+        self._prefix = prefix
+
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        note(self._prefix + record.getMessage())
+
+
 leases.logger.addHandler(logging.NullHandler())  # the commands say the same in the command line's terms
-leases.grace_logger.addFilter(lambda record: bool(note(f"Warning: {record.getMessage()}")))
+leases.grace_logger.addHandler(Notes("Warning: "))
 
 PAGE_ITEMS_MAX = 1_000
 """How many items the API gives in one page."""

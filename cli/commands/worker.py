@@ -8,12 +8,11 @@ from itertools import pairwise
 from typing import Annotated
 
 import typer
-from typing_extensions import override
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration
-from garbagetruck.cli.calling import call
+from garbagetruck.cli.calling import Notes, call
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import fail, note, print_line
 from garbagetruck.cli.processes.worker_command import find_program
@@ -106,7 +105,7 @@ def worker(  # typer reads flags from parameters
     _check_arguments(argv or [])
     argv = [find_program(argv[0]), *argv[1:]] if argv else []
     concurrency = concurrency or (CONCURRENCY_DEFAULT if argv else FILES_AT_ONCE)
-    logger, notes = logging.getLogger("garbagetruck.client.worker"), _Notes()
+    logger, notes = logging.getLogger("garbagetruck.client.worker"), Notes()
     logger.addHandler(notes)
     try:
         opened = None if root is None else open_root(root, name)
@@ -151,12 +150,6 @@ def _check_floor(written: str, *, has_trash: bool) -> None:
         parse_floor(written)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--free-space-min") from None
-
-
-class _Notes(logging.Handler):
-    @override
-    def emit(self, record: logging.LogRecord) -> None:
-        note(record.getMessage())
 
 
 def _print(output: Output, task: Task) -> None:
