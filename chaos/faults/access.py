@@ -35,16 +35,7 @@ async def _all_report(cluster: Cluster, holds: Callable[[AccessStatus], bool]) -
     return None
 
 
-class _AccessFault(Fault):
-    _proof = ""
-
-    @property
-    @override
-    def proof(self) -> str:
-        return self._proof
-
-
-class GrantsUnusable(_AccessFault):
+class GrantsUnusable(Fault):
     """The file is empty, or a folder has its name: root could read a file of any mode."""
 
     def __init__(self, *, readable: bool) -> None:
@@ -60,7 +51,7 @@ class GrantsUnusable(_AccessFault):
             grants.unlink()
             grants.mkdir()
         if seen := await _all_report(cluster, lambda each: bool(each.grants_problem)):
-            self._proof = f"every node reported it: {seen.grants_problem}"
+            self.proof = f"every node reported it: {seen.grants_problem}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
@@ -70,7 +61,7 @@ class GrantsUnusable(_AccessFault):
         await _all_report(cluster, lambda each: not each.grants_problem)
 
 
-class GrantsWrong(_AccessFault):
+class GrantsWrong(Fault):
     """The file is valid, and one key of the service's grant is wrong."""
 
     def __init__(self, key: str, value: str | Sequence[str]) -> None:
@@ -84,7 +75,7 @@ class GrantsWrong(_AccessFault):
             self._digest = before.grants_digest
             access_of(cluster).write_grants(**self._mistake)
             if seen := await _all_report(cluster, lambda each: each.grants_digest != self._digest):
-                self._proof = f"every node went from the grants {self._digest} to {seen.grants_digest}"
+                self.proof = f"every node went from the grants {self._digest} to {seen.grants_digest}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
@@ -92,7 +83,7 @@ class GrantsWrong(_AccessFault):
         await _all_report(cluster, lambda each: each.grants_digest == self._digest)
 
 
-class CertificatesReplaced(_AccessFault):
+class CertificatesReplaced(Fault):
     """The API and the service get new keys, and certificates that last for `valid_s`."""
 
     def __init__(self, valid_s: float) -> None:
@@ -104,7 +95,7 @@ class CertificatesReplaced(_AccessFault):
         access_of(cluster).issue(SERVICE, self._valid_s - 2)  # so that the status tells the two apart
         end_ms = access_of(cluster).issue(API, self._valid_s).timestamp() * 1_000
         if await _all_report(cluster, lambda each: any(one.expires_wall_ms == end_ms for one in each.expiries)):
-            self._proof = "every node reported the end of the new one"
+            self.proof = "every node reported the end of the new one"
 
     @override
     async def heal(self, cluster: Cluster) -> None:

@@ -20,11 +20,13 @@ CALL_S = 10.0
 
 
 class _ClockFault(Fault, ABC):
+    _TOLD: str
+    """The proof of one node: its id, how many `times` its clock was read, and the `last` reading."""
+
     def __init__(self, nodes: Sequence[str], order: str, name: str) -> None:
         self.name = name
         self._nodes = tuple(nodes)
         self._order = order
-        self._bites: dict[str, list[str]] = {}
 
     @override
     async def inject(self, cluster: Cluster) -> None:
@@ -44,20 +46,17 @@ class _ClockFault(Fault, ABC):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        for node_id in self._nodes:
-            told = cluster.nodes[node_id].clocks.take_back()
-            self._bites[node_id] = [each for each in told if each != FOLLOWED]
-
-    def _each(self, tell: str) -> str:
-        """What the clock of every node shows; nothing when one of them was not read."""
-        if not all(self._bites.get(node_id) for node_id in self._nodes):
-            return ""
-        told = (tell.format(node_id, times=len(bites), last=bites[-1]) for node_id, bites in self._bites.items())
-        return "; ".join(told)
+        effects = {node_id: cluster.nodes[node_id].clocks.take_back() for node_id in self._nodes}
+        bites = {node_id: [each for each in own if each != FOLLOWED] for node_id, own in effects.items()}
+        if all(bites.values()):
+            told = (self._TOLD.format(node_id, times=len(own), last=own[-1]) for node_id, own in bites.items())
+            self.proof = "; ".join(told)
 
 
 class WallClock(_ClockFault):
     """The wall clocks of some nodes jump by so much."""
+
+    _TOLD = "{0} read it {times} times: {last}"
 
     def __init__(self, nodes: Sequence[str], seconds: float) -> None:
         super().__init__(nodes, f"{WALL} {seconds}", f"the wall clock of {', '.join(nodes)} jumps by {seconds:+g} s")
@@ -70,24 +69,20 @@ class WallClock(_ClockFault):
             for node_id in self._nodes:
                 self._dated[node_id] = await _date_of(http, cluster.nodes[node_id])
 
-    @property
     @override
-    def proof(self) -> str:
-        read = self._each("{0} read it {times} times: {last}")
-        dated = ", ".join(f"{node_id} dated an answer {date}" for node_id, date in self._dated.items())
-        return f"{read}; {dated}" if read else ""
+    async def heal(self, cluster: Cluster) -> None:
+        await super().heal(cluster)
+        if self.proof:
+            self.proof += "; " + ", ".join(f"{node_id} dated an answer {date}" for node_id, date in self._dated.items())
 
 
 class ClockRate(_ClockFault):
     """The oscillator of a node is fast, or slow."""
 
+    _TOLD = "{0}, in the end: {last}"
+
     def __init__(self, node_id: str, ppm: int) -> None:
         super().__init__([node_id], f"{RATE} {ppm}", f"the clock of {node_id} goes wrong by {ppm:+d} ppm")
-
-    @property
-    @override
-    def proof(self) -> str:
-        return self._each("{0}, in the end: {last}")
 
 
 async def _date_of(http: aiohttp.ClientSession, node: Node) -> str:

@@ -30,15 +30,14 @@ class Damage(Fault):
         self._node_id = node_id
         self._choose = choose
         self._refuses = refuses
-        self._damaged: list[str] = []
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         await cluster.kill([self._node_id])
-        for path in self._choose(node.data_dir):
-            offset = await asyncio.to_thread(flip, path)
-            self._damaged.append(f"byte {offset} of {path.name}")
+        damaged = [f"byte {await asyncio.to_thread(flip, path)} of {path.name}" for path in self._choose(node.data_dir)]
+        if damaged:
+            self.proof = f"{', '.join(damaged)} turned over"
         await cluster.start(self._node_id)
         if not self._refuses:
             return
@@ -51,11 +50,6 @@ class Damage(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         """A disk does not heal."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{', '.join(self._damaged)} turned over" if self._damaged else ""
 
 
 def flip(path: Path) -> int:

@@ -32,6 +32,9 @@ END_SESSIONS = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE app
 class DatabaseFault(Fault, ABC):
     """The base of these faults. `hurt` and `cure` get the server."""
 
+    _before = 0
+    """If a count proves the fault: its value when the fault began."""
+
     @override
     def unavailable(self, cluster: Cluster) -> str:
         return "" if cluster.database is not None else "the nodes keep no copies in PostgreSQL"
@@ -62,7 +65,6 @@ class DatabaseKilled(DatabaseFault):
 
     def __init__(self) -> None:
         self._killed: list[int] = []
-        self._after: list[int] = []
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
@@ -70,13 +72,9 @@ class DatabaseKilled(DatabaseFault):
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        self._after = database.processes()
+        if self._killed and not database.processes():
+            self.proof = f"{len(self._killed)} processes ended by SIGKILL"
         await database.start()
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{len(self._killed)} processes ended by SIGKILL" if self._killed and not self._after else ""
 
 
 class DatabaseStopped(DatabaseFault):
@@ -86,7 +84,6 @@ class DatabaseStopped(DatabaseFault):
 
     def __init__(self) -> None:
         self._stopped: list[int] = []
-        self._states: set[str] = set()
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
@@ -94,14 +91,9 @@ class DatabaseStopped(DatabaseFault):
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        self._states = {proc.state_of(pid) for pid in self._stopped if has_life(pid)}
+        if {proc.state_of(pid) for pid in self._stopped if has_life(pid)} == {proc.STOPPED}:
+            self.proof = f"{len(self._stopped)} processes were stopped to the end"
         database.go_on()
-
-    @property
-    @override
-    def proof(self) -> str:
-        stood = self._states == {proc.STOPPED}
-        return f"{len(self._stopped)} processes were stopped to the end" if stood else ""
 
 
 class DatabaseSlow(DatabaseFault):
@@ -110,22 +102,17 @@ class DatabaseSlow(DatabaseFault):
     def __init__(self, answer_s: float) -> None:
         self.name = f"every answer of PostgreSQL takes {answer_s * 1_000:g} ms longer"
         self._delay_s = answer_s / 2
-        self._delayed_bytes = 0
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._delayed_bytes = -_delayed_bytes(database)
+        self._before = _delayed_bytes(database)
         database.wire.slow(self._delay_s)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        self._delayed_bytes += _delayed_bytes(database)
+        if (delayed := _delayed_bytes(database) - self._before) > 0:
+            self.proof = f"{delayed} bytes of questions and answers were delayed"
         database.wire.slow(0.0)
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._delayed_bytes} bytes of questions and answers were delayed" if self._delayed_bytes > 0 else ""
 
 
 class DatabaseCutOff(DatabaseFault):
@@ -139,24 +126,19 @@ class DatabaseCutOff(DatabaseFault):
 
     def __init__(self, *, noticed: bool = False) -> None:
         self._noticed = noticed
-        self._held = 0
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._held = -_held(database)
+        self._before = _held(database)
         database.wire.block(*Direction)
         if self._noticed:
             await database.say(END_SESSIONS)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        self._held += _held(database)
+        if (held := _held(database) - self._before) > 0:
+            self.proof = f"{held} bytes and connections were held back"
         database.wire.unblock()
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._held} bytes and connections were held back" if self._held > 0 else ""
 
 
 class DatabaseRefuses(DatabaseFault):
@@ -164,32 +146,22 @@ class DatabaseRefuses(DatabaseFault):
 
     name = "PostgreSQL refuses all connections"
 
-    def __init__(self) -> None:
-        self._refused = 0
-
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._refused = -_said(database, "not currently accepting connections")
+        self._before = _said(database, "not currently accepting connections")
         await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS false", END_SESSIONS, elsewhere=True)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        self._refused += _said(database, "not currently accepting connections")
+        if (refused := _said(database, "not currently accepting connections") - self._before) > 0:
+            self.proof = f"it refused {refused} connections"
         await database.say("ALTER DATABASE postgres ALLOW_CONNECTIONS true", elsewhere=True)
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"it refused {self._refused} connections" if self._refused > 0 else ""
 
 
 class DatabaseFull(DatabaseFault):
     """Its tables are on a disk that has no room left."""
 
     name = "PostgreSQL is out of space"
-
-    def __init__(self) -> None:
-        self._failed = 0
 
     @override
     def unavailable(self, cluster: Cluster) -> str:
@@ -205,7 +177,7 @@ class DatabaseFull(DatabaseFault):
         place.mkdir(mode=0o700)
         owner.give(place)
         await database.say(f"CREATE TABLESPACE {SPACE} LOCATION '{place}'", *_moved_to(SPACE))
-        self._failed = -_said(database, "No space left on device")
+        self._before = _said(database, "No space left on device")
         await asyncio.to_thread(disk.fill)
 
     @override
@@ -213,15 +185,11 @@ class DatabaseFull(DatabaseFault):
         disk = database.small_disk()
         if not disk.mounted:
             return
-        self._failed += _said(database, "No space left on device")
+        if (failed := _said(database, "No space left on device") - self._before) > 0:
+            self.proof = f"{failed} statements found no space left"
         disk.relieve()
         await database.say(*_moved_to("pg_default"), f"DROP TABLESPACE {SPACE}")
         disk.unmount()
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._failed} statements found no space left" if self._failed > 0 else ""
 
 
 class UnknownSchema(DatabaseFault):
@@ -232,16 +200,16 @@ class UnknownSchema(DatabaseFault):
     def __init__(self, version: int) -> None:
         self.name = f"the schema in PostgreSQL is of {self._NAMES[version]} version"
         self._version = version
-        self._told = 0
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        self._told = -self._said_by(cluster)
+        self._before = self._said_by(cluster)
         await database.say(*self._changes(back=False), END_SESSIONS)
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
-        self._told += self._said_by(cluster)
+        if (times := self._said_by(cluster) - self._before) > 0:
+            self.proof = f"nodes said {times} times that it is of version {self._version}"
         await database.say(*self._changes(back=True))
 
     def _changes(self, *, back: bool) -> list[str]:
@@ -256,11 +224,6 @@ class UnknownSchema(DatabaseFault):
         return sum(
             node.log.read_text(encoding="utf-8", errors="replace").count(told) for node in cluster.nodes.values()
         )
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"nodes said {self._told} times that it is of version {self._version}" if self._told > 0 else ""
 
 
 @contextmanager

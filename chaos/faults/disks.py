@@ -13,7 +13,6 @@ class DiskFault(Fault):
         self.name = f"the disk of {node_id}: {order}"
         self._node_id = node_id
         self._order = order
-        self._bites: list[str] = []
 
     @override
     async def inject(self, cluster: Cluster) -> None:
@@ -22,11 +21,7 @@ class DiskFault(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        self._bites = node.disk.take_back()
+        if bites := node.disk.take_back():
+            self.proof = f"{len(bites)} calls were hit, first {bites[0]}"
         if not (node.alive or node.ended_by_itself):  # the scenario has waited for its exit
             await cluster.start(node.id)
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{len(self._bites)} calls were hit, first {self._bites[0]}" if self._bites else ""

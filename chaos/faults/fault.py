@@ -12,6 +12,8 @@ class Fault(ABC):
     """One disturbance of a cluster. Everything runs on the cluster's loop."""
 
     name: str
+    proof = ""
+    """The observed effect. Final after `heal`."""
 
     def unavailable(self, cluster: Cluster) -> str:
         """Why it cannot be injected here; empty when it can."""
@@ -23,11 +25,6 @@ class Fault(ABC):
 
     @abstractmethod
     async def heal(self, cluster: Cluster) -> None: ...
-
-    @property
-    @abstractmethod
-    def proof(self) -> str:
-        """The observed effect. Final after `heal`."""
 
     @property
     def cut_off(self) -> tuple[str, ...]:

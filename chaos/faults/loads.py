@@ -61,12 +61,8 @@ class Load(Fault):
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
             if isinstance(result, Exception):
                 raise result
-
-    @property
-    @override
-    def proof(self) -> str:
-        effect = self._effect()
-        return effect and effect + "".join(f"; {reason}: {count}" for reason, count in self.errors.items())
+        if effect := self.effect():
+            self.proof = effect + "".join(f"; {reason}: {count}" for reason, count in self.errors.items())
 
     async def _run(self, number: int) -> None:
         for channel in itertools.cycle(self._channels[number % CONNECTIONS_MAX]):
@@ -83,7 +79,7 @@ class Load(Fault):
         """Work as one of the callers, until it is done."""
 
     @abstractmethod
-    def _effect(self) -> str:
+    def effect(self) -> str:
         """Describe what the nodes did for the callers; empty while that is too little."""
 
 
@@ -122,7 +118,7 @@ class Batches(Load):
                 await asyncio.sleep(RETRY_S)
 
     @override
-    def _effect(self) -> str:
+    def effect(self) -> str:
         return f"{self.granted} leases were granted" if self.granted >= (self._total or self._callers * BATCH) else ""
 
 
@@ -130,7 +126,7 @@ class MemoryFill(Batches):
     """Batches that count as a fault only once they are refused for lack of memory."""
 
     @override
-    def _effect(self) -> str:
+    def effect(self) -> str:
         return f"{self.granted} leases were granted" if self.granted and self.errors["MEMORY_LOW"] else ""
 
 
@@ -157,7 +153,7 @@ class EmptyLists(Load):
             self._pages[number] += 1
 
     @override
-    def _effect(self) -> str:
+    def effect(self) -> str:
         return f"all were served, {self._pages.total()} pages in all" if len(self._pages) == self._callers else ""
 
 
@@ -180,7 +176,7 @@ class Watchers(Load):
             self._bytes[number] += len(response)
 
     @override
-    def _effect(self) -> str:
+    def effect(self) -> str:
         least = min(self._bytes.values()) if self.watching else 0
         return f"each received at least {least >> 10} KiB" if least >= self._bytes_min else ""
 
@@ -224,6 +220,6 @@ class SilentConnections(Load):
             await asyncio.sleep(RECONNECT_S)
 
     @override
-    def _effect(self) -> str:
+    def effect(self) -> str:
         enough = min(self._opened.values()) >= self._each_port
         return f"{self._opened.total()} were opened, and the node closed {self._closed}" if enough else ""

@@ -20,21 +20,17 @@ class Partition(Fault):
         self._above_bytes = above_bytes
         self._ways: list[StorageLink] = []
         self._nodes: tuple[str, ...] = ()
-        self._held_bytes = 0
+        self._held_before = 0
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         self._nodes, self._ways = cluster.ids, self._shape(cluster.ids)
-        self._held_bytes = -(await cluster.network.block(self._ways, self._above_bytes)).held_bytes
+        self._held_before = (await cluster.network.block(self._ways, self._above_bytes)).held_bytes
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        self._held_bytes += (await cluster.network.unblock()).held_bytes
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._held_bytes} bytes were held back" if self._held_bytes > 0 else ""
+        if (held := (await cluster.network.unblock()).held_bytes - self._held_before) > 0:
+            self.proof = f"{held} bytes were held back"
 
     @property
     @override
@@ -83,20 +79,16 @@ class Slow(Fault):
     def __init__(self, delay_s: float) -> None:
         self.name = f"everything between nodes takes {delay_s * 1_000:g} ms longer"
         self._delay_s = delay_s
-        self._delayed_bytes = 0
+        self._delayed_before = 0
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        self._delayed_bytes = -(await cluster.network.slow(self._delay_s)).delayed_bytes
+        self._delayed_before = (await cluster.network.slow(self._delay_s)).delayed_bytes
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        self._delayed_bytes += (await cluster.network.slow(0.0)).delayed_bytes
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._delayed_bytes} bytes were delayed" if self._delayed_bytes > 0 else ""
+        if (delayed := (await cluster.network.slow(0.0)).delayed_bytes - self._delayed_before) > 0:
+            self.proof = f"{delayed} bytes were delayed"
 
 
 class Cut(Fault):
@@ -104,18 +96,11 @@ class Cut(Fault):
 
     name = "all connections between nodes are cut"
 
-    def __init__(self) -> None:
-        self._cut = 0
-
     @override
     async def inject(self, cluster: Cluster) -> None:
-        self._cut = (await cluster.network.cut()).cut
+        if cut := (await cluster.network.cut()).cut:
+            self.proof = f"{cut} connections were cut"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         """Nodes connect again by themselves."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._cut} connections were cut" if self._cut else ""

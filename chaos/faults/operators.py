@@ -18,24 +18,19 @@ class AddNode(Fault):
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is let in"
         self._node_id = node_id
-        self._disk_id = ""
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         await operating.add_member(cluster, self._node_id)
         cluster.introduce(self._node_id)
         await cluster.start(self._node_id, "--join")
-        self._disk_id = (await operating.until_voting(cluster, self._node_id)).disk_id
+        if disk_id := (await operating.until_voting(cluster, self._node_id)).disk_id:
+            self.proof = f"{self._node_id} votes, with disk {disk_id}"
         cluster.admit(self._node_id)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         """The new member stays."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._node_id} votes, with disk {self._disk_id}" if self._disk_id else ""
 
 
 class Remove(Fault):
@@ -44,26 +39,18 @@ class Remove(Fault):
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is removed"
         self._node_id = node_id
-        self._code: int | None = None
-        self._said = False
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         await operating.remove_member(cluster, self._node_id)
-        self._code = await node.ended()
-        self._said = bool(node.said("removed"))
+        if await node.ended() == EXIT_REMOVED and node.said("removed"):
+            self.proof = f"{self._node_id} ended with {EXIT_REMOVED}, and said that it was removed"
         cluster.dismiss(self._node_id)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         """The member stays removed."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        gone = self._code == EXIT_REMOVED and self._said
-        return f"{self._node_id} ended with {self._code}, and said that it was removed" if gone else ""
 
 
 class Replace(Fault):
@@ -72,14 +59,12 @@ class Replace(Fault):
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is replaced by a node without its disk"
         self._node_id = node_id
-        self._before = ""
-        self._after = ""
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         record = await operating.member(cluster, self._node_id)
-        self._before = record.disk_id if record is not None else ""
+        before = record.disk_id if record is not None else ""
         if node.alive:
             await cluster.kill([self._node_id])
         cluster.dismiss(self._node_id)
@@ -88,17 +73,13 @@ class Replace(Fault):
         let_in = AddNode(self._node_id)
         await let_in.inject(cluster)
         record = await operating.member(cluster, self._node_id)
-        self._after = record.disk_id if record is not None else ""
+        after = record.disk_id if record is not None else ""
+        if before and after and before != after:
+            self.proof = f"{self._node_id} had disk {before}, and votes with {after}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         """The new member stays."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        changed = self._before and self._after and self._before != self._after
-        return f"{self._node_id} had disk {self._before}, and votes with {self._after}" if changed else ""
 
 
 class Upgrade(Drain):
@@ -108,20 +89,14 @@ class Upgrade(Drain):
         super().__init__(node_id)
         self.name = f"{node_id} is drained, and started with feature level {level}"
         self._level = level
-        self._told = False
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         cluster.nodes[self._node_id].feature_level = self._level
         await super().heal(cluster)
         await operating.until_level(cluster, self._node_id, self._level)
-        self._told = True
-
-    @property
-    @override
-    def proof(self) -> str:
-        told = f"; now it tells of level {self._level}"
-        return super().proof + told if super().proof and self._told else ""
+        if self.proof:
+            self.proof += f"; now it tells of level {self._level}"
 
 
 class Transfer(Fault):
@@ -130,20 +105,14 @@ class Transfer(Fault):
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is to lead"
         self._node_id = node_id
-        self._led_before = ""
-        self._leads = ""
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        self._led_before = await cluster.leader()
-        self._leads = await operating.transfer_leadership(cluster, self._node_id)
+        led_before = await cluster.leader()
+        leads = await operating.transfer_leadership(cluster, self._node_id)
+        if leads == self._node_id != led_before:
+            self.proof = f"{led_before} led, and {leads} took over"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         """The new leader stays."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        moved = self._leads == self._node_id != self._led_before
-        return f"{self._led_before} led, and {self._leads} took over" if moved else ""

@@ -21,7 +21,6 @@ class Kill(Fault):
         self.name = f"kill -9 of {', '.join(nodes)}{f', {stagger_s:g} s apart' if stagger_s else ''}"
         self._nodes = tuple(nodes)
         self._stagger_s = stagger_s
-        self._ends: dict[str, int] = {}
 
     @override
     async def inject(self, cluster: Cluster) -> None:
@@ -31,18 +30,14 @@ class Kill(Fault):
                 await asyncio.sleep(self._stagger_s)
         else:
             await cluster.kill(self._nodes)
-        self._ends = {node_id: await cluster.nodes[node_id].ended() for node_id in self._nodes}
+        codes = {await cluster.nodes[node_id].ended() for node_id in self._nodes}
+        if codes == {-signal.SIGKILL}:
+            self.proof = f"{', '.join(self._nodes)} ended by SIGKILL"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         for node_id in self._nodes:
             await cluster.start(node_id)
-
-    @property
-    @override
-    def proof(self) -> str:
-        killed = [node_id for node_id, code in self._ends.items() if code == -signal.SIGKILL]
-        return f"{', '.join(killed)} ended by SIGKILL" if len(killed) == len(self._nodes) else ""
 
 
 class Stop(Fault):
@@ -52,7 +47,6 @@ class Stop(Fault):
         self.name = f"{node_id} is stopped"
         self._node_id = node_id
         self._seen = ""
-        self._held = ""
 
     @override
     async def inject(self, cluster: Cluster) -> None:
@@ -66,14 +60,9 @@ class Stop(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        self._held = proc.state_of(node.pid)
+        stood = self._seen == proc.state_of(node.pid) == proc.STOPPED
+        self.proof = f"{self._node_id} was stopped at the beginning and at the end" if stood else ""
         node.signal(signal.SIGCONT)
-
-    @property
-    @override
-    def proof(self) -> str:
-        stood = self._seen == self._held == proc.STOPPED
-        return f"{self._node_id} was stopped at the beginning and at the end" if stood else ""
 
 
 class Starve(Stop):
@@ -107,26 +96,19 @@ class Drain(Fault):
     def __init__(self, node_id: str) -> None:
         self.name = f"{node_id} is drained"
         self._node_id = node_id
-        self._code: int | None = None
-        self._said = False
 
     @override
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         node.signal(signal.SIGTERM)
-        self._code = await node.ended()
-        self._said = bool(node.said("stopped"))
+        if await node.ended() == 0 and node.said("stopped"):
+            self.proof = f"{self._node_id} stopped by itself, with exit code 0"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         if cluster.nodes[self._node_id].alive:
             await cluster.kill([self._node_id])  # it did not heed the signal
         await cluster.start(self._node_id)
-
-    @property
-    @override
-    def proof(self) -> str:
-        return f"{self._node_id} stopped by itself, with exit code 0" if self._code == 0 and self._said else ""
 
 
 class Wipe(Fault):
@@ -151,16 +133,12 @@ class Wipe(Fault):
                 self.codes[node_id] = await cluster.nodes[node_id].ended(REFUSED_TIMEOUT_S)
             except ClusterFailed:
                 self.codes[node_id] = None
+        ends = ", ".join(f"{node_id} ended with {code}" for node_id, code in self.codes.items())
+        self.proof = f"the folders are gone; started again, {ends}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         """Nothing brings the folders back."""
-
-    @property
-    @override
-    def proof(self) -> str:
-        ends = ", ".join(f"{node_id} ended with {code}" for node_id, code in self.codes.items())
-        return f"the folders are gone; started again, {ends}" if self.codes else ""
 
     @property
     @override

@@ -20,8 +20,6 @@ class RestoredElsewhere(DatabaseFault):
 
     def __init__(self) -> None:
         self.elsewhere: RestoredCluster | None = None
-        self._incarnation = 0
-        self._reason = ""
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
@@ -33,13 +31,8 @@ class RestoredElsewhere(DatabaseFault):
         if self.elsewhere is None or not self.elsewhere.report:
             return  # it did not come to that
         restored = await self.elsewhere.status()
-        self._incarnation = restored.incarnation if restored is not None else 0
         old = await cluster.status(await cluster.leader())
-        self._reason = old.cleanup.pause_reason if old is not None else ""
+        reason = old.cleanup.pause_reason if old is not None else ""
+        if restored is not None and restored.incarnation > 1 and FOLLOWED in reason:
+            self.proof = f"incarnation {restored.incarnation} serves, and the old one knows: {reason}"
         await self.elsewhere.close()
-
-    @property
-    @override
-    def proof(self) -> str:
-        both = self._incarnation > 1 and FOLLOWED in self._reason
-        return f"incarnation {self._incarnation} serves, and the old one knows: {self._reason}" if both else ""

@@ -20,7 +20,6 @@ class Stall(Fault):
         self.name = f"the {thread} of {node_id} stands still"
         self._node_id = node_id
         self._thread = thread
-        self._told: list[str] = []
 
     @override
     async def inject(self, cluster: Cluster) -> None:
@@ -33,7 +32,7 @@ class Stall(Fault):
         node = cluster.nodes[self._node_id]
         if node.threads.take_back():
             await self._tells(node, 2)
-        self._told = [each for each in node.threads.effects() if each != HELD]
+        self.proof = "; ".join(each for each in node.threads.effects() if each != HELD)
 
     async def _tells(self, node: Node, lines: int) -> None:
         try:
@@ -42,8 +41,3 @@ class Stall(Fault):
                     await asyncio.sleep(POLL_S)
         except TimeoutError as error:
             raise ClusterFailed(f"{node.id} does not follow an order to its threads within {TOLD_S_MAX:g} s") from error
-
-    @property
-    @override
-    def proof(self) -> str:
-        return "; ".join(self._told)

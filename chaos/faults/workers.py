@@ -88,14 +88,9 @@ class HitWorkers(Fault):
             self._thaw(victim)
             for wire in victim.worker.wires:
                 wire.unblock()
-
-    @property
-    @override
-    def proof(self) -> str:
-        if not all(each.has_reached and each.proof for each in self._victims):
-            return ""
-        told = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
-        return f"each stopped itself at that step; then {told}"
+        if all(each.has_reached and each.proof for each in self._victims):
+            told = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
+            self.proof = f"each stopped itself at that step; then {told}"
 
 
 async def _until(holds: Callable[[], bool]) -> None:

@@ -222,17 +222,12 @@ class _CertificateExpires(Fault):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        caller = self.holders[
-            0
-        ].caller  # on an open connection its renewals go on for a day, so only this shows the end
-        self._reason = (await caller.acquire("after-the-end", caller.fresh_request_id(), ttl_ms=SHORT_MS)).reason
+        # On an open connection renewals go on for a day, so only an acquire shows the end.
+        caller = self.holders[0].caller
+        reason = (await caller.acquire("after-the-end", caller.fresh_request_id(), ttl_ms=SHORT_MS)).reason
+        if reason in (("UNAVAILABLE",) if self._reconnects else ("UNAUTHENTICATED", DENIED)):
+            self.proof = f"an acquire failed with {reason}"
         for each in self.holders:
             each.silent = True
         for channel in self._channels:
             await channel.close()
-
-    @property
-    @override
-    def proof(self) -> str:
-        expected = ("UNAVAILABLE",) if self._reconnects else ("UNAUTHENTICATED", DENIED)
-        return f"an acquire failed with {self._reason}" if self._reason in expected else ""

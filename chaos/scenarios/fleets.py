@@ -133,12 +133,8 @@ class _FleetCut(Fault):
         for wire in self._wires:
             wire.unblock()
             wire.cut()
-
-    @property
-    @override
-    def proof(self) -> str:
-        held = sum(each.held_bytes for wire in self._wires for each in wire.conditions.values())
-        return f"{held} bytes of the services' had to wait" if held else ""
+        if held := sum(each.held_bytes for wire in self._wires for each in wire.conditions.values()):
+            self.proof = f"{held} bytes of the services' had to wait"
 
 
 @dataclass(slots=True)

@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 
-from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.loads import (
     BATCH,
     HOLDER,
     NAMESPACE,
     Batches,
     EmptyLists,
+    Load,
     MemoryFill,
     SilentConnections,
     Watchers,
@@ -100,9 +100,9 @@ async def until_effect(stage: Stage, load: Batches) -> None:
     """Wait until the batches have their leases, or get none for `EFFECT_S_MAX`."""
     async with stage.under(load, recovers=False):
         granted = -1
-        while not load.proof and load.granted > granted:
+        while not load.effect() and load.granted > granted:
             granted = load.granted
-            await stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
+            await stage.within(EFFECT_S_MAX, lambda: bool(load.effect()))
 
 
 async def time_a_batch(stage: Stage) -> float:
@@ -125,12 +125,12 @@ class LoadTest:
     timed: bool = True
     _lost: int = 0
 
-    async def run(self, load: Fault) -> None:
+    async def run(self, load: Load) -> None:
         async with self.measured(load):
             pass
 
     @asynccontextmanager
-    async def measured(self, load: Fault) -> AsyncIterator[None]:
+    async def measured(self, load: Load) -> AsyncIterator[None]:
         """Run the body under a load, which lasts for the plan's duration, until its effect, and for a TTL."""
         stage, loop = self.stage, asyncio.get_running_loop()
         term = await stage.term()
@@ -139,7 +139,7 @@ class LoadTest:
             end_s = loop.time() + max(stage.plan.duration_s, self.ttl_s)
             yield
             await asyncio.sleep(end_s - loop.time())
-            await stage.within(EFFECT_S_MAX, lambda: bool(load.proof))
+            await stage.within(EFFECT_S_MAX, lambda: bool(load.effect()))
             seen = await self._check_sessions()
         changes = await stage.term() - term
         stage.report(**asdict(seen), leader_changes=changes)
