@@ -84,7 +84,7 @@ class GrantsWrong(Fault):
 
 
 class CertificatesReplaced(Fault):
-    """The API and the service get new keys, and certificates that last for `valid_s`."""
+    """The API and the service get new keys, and certificates that last for `valid_s`. The new ones stay."""
 
     def __init__(self, valid_s: float) -> None:
         self.name = f"certificates are replaced by ones for {valid_s:g} s"
@@ -96,7 +96,3 @@ class CertificatesReplaced(Fault):
         end_ms = access_of(cluster).issue(API, self._valid_s).timestamp() * 1_000
         if await _all_report(cluster, lambda each: any(one.expires_wall_ms == end_ms for one in each.expiries)):
             self.proof = "every node reported the end of the new one"
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """The new ones stay."""

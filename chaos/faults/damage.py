@@ -20,7 +20,7 @@ Choice = Callable[[Path], Sequence[Path]]
 
 
 class Damage(Fault):
-    """Flips one byte in the middle of each chosen file."""
+    """Flips one byte in the middle of each chosen file. A disk does not heal."""
 
     def __init__(self, node_id: str, what: str, choose: Choice, *, refuses: bool) -> None:
         """With `refuses`, the node must not serve, and the fault waits for it to exit."""
@@ -46,10 +46,6 @@ class Damage(Fault):
         except ClusterFailed:
             return
         self.said = node.said("storage_refused")
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """A disk does not heal."""
 
 
 def flip(path: Path) -> int:

@@ -23,8 +23,9 @@ class Fault(ABC):
     @abstractmethod
     async def inject(self, cluster: Cluster) -> None: ...
 
-    @abstractmethod
-    async def heal(self, cluster: Cluster) -> None: ...
+    async def heal(self, cluster: Cluster) -> None:
+        """By default the effect stays."""
+        del cluster
 
     @property
     def cut_off(self) -> tuple[str, ...]:

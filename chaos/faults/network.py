@@ -92,7 +92,7 @@ class Slow(Fault):
 
 
 class Cut(Fault):
-    """Every connection between nodes ends at once, with what is under way on it."""
+    """Every connection between nodes ends at once, with what is under way on it. Nodes connect again by themselves."""
 
     name = "all connections between nodes are cut"
 
@@ -100,7 +100,3 @@ class Cut(Fault):
     async def inject(self, cluster: Cluster) -> None:
         if cut := (await cluster.network.cut()).cut:
             self.proof = f"{cut} connections were cut"
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """Nodes connect again by themselves."""

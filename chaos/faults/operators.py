@@ -1,6 +1,6 @@
 """Operator actions as faults: add, remove and upgrade members, and transfer leadership.
 
-`heal` leaves nothing half done.
+New members and leaders stay, and removed members stay removed. `heal` leaves nothing half done.
 """
 
 from typing_extensions import override
@@ -28,10 +28,6 @@ class AddNode(Fault):
             self.proof = f"{self._node_id} votes, with disk {disk_id}"
         cluster.admit(self._node_id)
 
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """The new member stays."""
-
 
 class Remove(Fault):
     """A member is removed: it drains and ends by itself."""
@@ -47,10 +43,6 @@ class Remove(Fault):
         if await node.ended() == EXIT_REMOVED and node.said("removed"):
             self.proof = f"{self._node_id} ended with {EXIT_REMOVED}, and said that it was removed"
         cluster.dismiss(self._node_id)
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """The member stays removed."""
 
 
 class Replace(Fault):
@@ -76,10 +68,6 @@ class Replace(Fault):
         after = record.disk_id if record is not None else ""
         if before and after and before != after:
             self.proof = f"{self._node_id} had disk {before}, and votes with {after}"
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """The new member stays."""
 
 
 class Upgrade(Drain):
@@ -112,7 +100,3 @@ class Transfer(Fault):
         leads = await operating.transfer_leadership(cluster, self._node_id)
         if leads == self._node_id != led_before:
             self.proof = f"{led_before} led, and {leads} took over"
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """The new leader stays."""

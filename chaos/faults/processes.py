@@ -112,7 +112,7 @@ class Drain(Fault):
 
 
 class Wipe(Fault):
-    """Kills nodes and deletes their data folders. They must refuse to start again, and stay down."""
+    """Kills nodes and deletes their data folders for good. They must refuse to start again, and stay down."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self.name = f"{', '.join(nodes)} killed and wiped"
@@ -135,10 +135,6 @@ class Wipe(Fault):
                 self.codes[node_id] = None
         ends = ", ".join(f"{node_id} ended with {code}" for node_id, code in self.codes.items())
         self.proof = f"the folders are gone; started again, {ends}"
-
-    @override
-    async def heal(self, cluster: Cluster) -> None:
-        """Nothing brings the folders back."""
 
     @property
     @override
