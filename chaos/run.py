@@ -17,6 +17,7 @@ from garbagetruck.chaos.history import Attempt, Finding, History, Verb
 from garbagetruck.chaos.judge import doubts_of, verdict_of, violations_of
 from garbagetruck.chaos.observing import notice_standstills, observe
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
+from garbagetruck.chaos.processes.waiting import within
 from garbagetruck.chaos.report import Report, counts_of, timeline_of
 from garbagetruck.chaos.scenarios.scenario import Scenario
 from garbagetruck.chaos.simulator.result import RunOutcome
@@ -131,7 +132,7 @@ async def _warm_up(history: History) -> None:
     def warm() -> bool:
         return sum(each.ok and each.verb is Verb.ACQUIRE for each in history.of(Attempt)) >= WARM_UP_LEASES
 
-    if not await _within(WARM_UP_TIMEOUT_S, warm):
+    if not await within(WARM_UP_TIMEOUT_S, warm, poll_s=POLL_S):
         raise ClusterFailed(f"fewer than {WARM_UP_LEASES} leases in {WARM_UP_TIMEOUT_S:g} s")
 
 
@@ -144,8 +145,8 @@ async def _drain(
     await asyncio.gather(*(client.let_go() for client in clients))
     stays = context.history.foreign | kept_keys(context.history)  # nobody keeps anything from now on
     rest_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
-    await _within(rest_s, lambda: stays.issuperset(object_folder.keys))
-    await _within(REST_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN)
+    await within(rest_s, lambda: stays.issuperset(object_folder.keys), poll_s=POLL_S)
+    await within(REST_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S)
     dead = await _dead_letters(cluster)
     context.history.add(Finding(what=f"I4: no dead letters; there are {dead}", holds=dead == 0, at_ns=boottime_ns()))
 
@@ -156,21 +157,6 @@ def _survivors(cluster: Cluster) -> Finding:
     return Finding(
         what=f"no node ended by itself; gone: {', '.join(gone) or 'none'}", holds=not gone, at_ns=boottime_ns()
     )
-
-
-async def _within(seconds: float, holds: Callable[[], bool]) -> bool:
-    """Wait for a condition until a timeout, and return whether it held.
-
-    `holds` must be quick, because the observers share this loop. A thread would not help: the loop would wait for the
-    interpreter's lock at every turn.
-    """
-    loop = asyncio.get_running_loop()
-    until_s = loop.time() + seconds
-    while not holds():
-        if loop.time() > until_s:
-            return False
-        await asyncio.sleep(POLL_S)
-    return True
 
 
 async def _dead_letters(cluster: Cluster) -> int:

@@ -13,11 +13,11 @@ from typing import Never
 
 import grpc.aio
 
-from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.checkers.latency import Latency, latency_of
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, Outcome
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
+from garbagetruck.chaos.processes.waiting import within
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
 from garbagetruck.chaos.workload.object_folder import ObjectFolder
 from garbagetruck.v1 import cleanup_spec_pb2, namespace_pb2
@@ -132,14 +132,12 @@ class Stage:
     async def progress(self) -> None:
         """Wait until a call succeeds that was sent after this one. Within `PROGRESS_S_MAX`, or it is a finding."""
         since_ns, seen = self._now_ns(), len(self._history.records)
-        try:
-            async with asyncio.timeout(PROGRESS_S_MAX):
-                while True:
-                    fresh = self._history.records[seen:]
-                    if any(isinstance(each, Attempt) and each.ok and each.sent_ns >= since_ns for each in fresh):
-                        return
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError:
+
+        def has_progressed() -> bool:
+            fresh = self._history.records[seen:]
+            return any(isinstance(each, Attempt) and each.ok and each.sent_ns >= since_ns for each in fresh)
+
+        if not await self.within(PROGRESS_S_MAX, has_progressed):
             self.check(f"some call succeeds within {PROGRESS_S_MAX:g} s", holds=False)
 
     async def acquire(self, key: str, *, ttl_ms: int, handler: str, parameters: dict[str, str]) -> Attempt:
@@ -160,12 +158,12 @@ class Stage:
 
     async def within(self, seconds: float, holds: Callable[[], bool]) -> bool:
         """Poll for a condition, and return whether it held in time."""
-        until_ns = self._now_ns() + round(seconds * NS_PER_S)
-        while not holds():
-            if self._now_ns() > until_ns:
-                return False
-            await asyncio.sleep(POLL_S)
-        return True
+        return await within(seconds, holds, poll_s=POLL_S)
+
+    async def until(self, what: str, seconds: float, holds: Callable[[], bool]) -> None:
+        """Poll for a condition without which the scenario cannot continue. Raises `ClusterFailed`."""
+        if not await self.within(seconds, holds):
+            self.fail(f"{what} within {seconds:g} s")
 
     def doubt(self, why: str) -> None:
         """Mark the run as undecided, and continue. Violations still count."""

@@ -3,7 +3,6 @@
 Healing sets a wall clock right, which is another jump. A node keeps the time that its oscillator gained.
 """
 
-import asyncio
 from abc import ABC
 from collections.abc import Sequence
 
@@ -13,9 +12,9 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.clocks import FOLLOWED, RATE, WALL
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, Node
+from garbagetruck.chaos.processes.waiting import within
 
 FOLLOWED_S_MAX = 10.0
-POLL_S = 0.02
 CALL_S = 10.0
 
 
@@ -34,15 +33,8 @@ class _ClockFault(Fault, ABC):
         for node in nodes:
             node.clocks.give(self._order)
         for node in nodes:
-            await self._followed(node)
-
-    async def _followed(self, node: Node) -> None:
-        try:
-            async with asyncio.timeout(FOLLOWED_S_MAX):
-                while not node.clocks.effects():  # noqa: ASYNC110 - another process writes them
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError as error:
-            raise ClusterFailed(f"{node.id} reads no clock within {FOLLOWED_S_MAX:g} s") from error
+            if not await within(FOLLOWED_S_MAX, node.clocks.effects):
+                raise ClusterFailed(f"{node.id} reads no clock within {FOLLOWED_S_MAX:g} s")
 
     @override
     async def heal(self, cluster: Cluster) -> None:

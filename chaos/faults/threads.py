@@ -1,16 +1,14 @@
 """Thread faults: one thread of a node stalls until it is healed, while the others run."""
 
-import asyncio
-
 from typing_extensions import override
 
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, Node
 from garbagetruck.chaos.processes.threads import HELD
+from garbagetruck.chaos.processes.waiting import within
 
 TOLD_S_MAX = 20.0
 """How long a node may take to report that its thread has stalled or resumed."""
-POLL_S = 0.02
 
 
 class Stall(Fault):
@@ -35,9 +33,5 @@ class Stall(Fault):
         self.proof = "; ".join(each for each in node.threads.effects() if each != HELD)
 
     async def _tells(self, node: Node, lines: int) -> None:
-        try:
-            async with asyncio.timeout(TOLD_S_MAX):
-                while len(node.threads.effects()) < lines:  # noqa: ASYNC110 - another process writes them
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError as error:
-            raise ClusterFailed(f"{node.id} does not follow an order to its threads within {TOLD_S_MAX:g} s") from error
+        if not await within(TOLD_S_MAX, lambda: len(node.threads.effects()) >= lines):
+            raise ClusterFailed(f"{node.id} does not follow an order to its threads within {TOLD_S_MAX:g} s")

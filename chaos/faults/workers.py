@@ -1,7 +1,6 @@
 """Faults that meet a worker at one step of an attempt. The worker stops itself there, which proves the step."""
 
 import asyncio
-import contextlib
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -11,11 +10,12 @@ from typing_extensions import override
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.proxy import Direction
+from garbagetruck.chaos.processes.waiting import within
 from garbagetruck.chaos.processes.workers import WorkerProcess
 from garbagetruck.chaos.worker_steps import Mishap, Step
 
 REACHED_S_MAX = 45.0
-LOOK_S = 0.01
+"""A longer wait is given up, which leaves the fault without its proof."""
 
 
 @dataclass(slots=True)
@@ -60,7 +60,7 @@ class HitWorkers(Fault):
         worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
         if not is_idle:
             await victim.release()
-        await _until(lambda: worker.is_stopped)
+        await within(REACHED_S_MAX, lambda: worker.is_stopped)
         victim.has_reached = worker.orders.take_back() == [self._step]
         match victim.mishap:
             case Mishap.KILLED:
@@ -81,7 +81,7 @@ class HitWorkers(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         # An idle worker whose node has died sends nothing for a while.
-        await _until(lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF))
+        await within(REACHED_S_MAX, lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF))
         for timer in self._timers:
             timer.cancel()
         for victim in self._victims:
@@ -91,11 +91,3 @@ class HitWorkers(Fault):
         if all(each.has_reached and each.proof for each in self._victims):
             told = ", ".join(f"{each.worker.name} {each.proof}" for each in self._victims)
             self.proof = f"each stopped itself at that step; then {told}"
-
-
-async def _until(holds: Callable[[], bool]) -> None:
-    """Give up after `REACHED_S_MAX`, which leaves the fault without its proof."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(REACHED_S_MAX):
-            while not holds():  # noqa: ASYNC110  # nobody tells us
-                await asyncio.sleep(LOOK_S)

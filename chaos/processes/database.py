@@ -20,6 +20,7 @@ from garbagetruck.chaos.processes.database_process import resume
 from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.proxy import Wire
 from garbagetruck.chaos.processes.small_disk import SmallDisk
+from garbagetruck.chaos.processes.waiting import within
 from garbagetruck.storage.postgres.settings import PostgresSettings
 from garbagetruck.storage.protocol import Storage
 
@@ -27,7 +28,6 @@ KEEPER = ("-m", "garbagetruck.chaos.processes.database_process")
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 90.0
 ENDED_TIMEOUT_S = 20.0
-POLL_S = 0.02
 DATABASE = "/postgres?"
 OTHER_DATABASE = "/template1?"
 """The database to use while the nodes' database refuses connections."""
@@ -199,10 +199,7 @@ class Database:
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(ENDED_TIMEOUT_S):
-                while any(map(has_life, pids)):  # noqa: ASYNC110  # they are the children of another
-                    await asyncio.sleep(POLL_S)
+        await within(ENDED_TIMEOUT_S, lambda: not any(map(has_life, pids)))
         return [pid for pid in pids if not has_life(pid)]
 
     async def stop(self) -> list[int]:
@@ -214,10 +211,9 @@ class Database:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
                 stopped.append(pid)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ENDED_TIMEOUT_S):
-                    while {proc.state_of(pid) for pid in stopped if has_life(pid)} - {proc.STOPPED}:  # noqa: ASYNC110
-                        await asyncio.sleep(POLL_S)
+            await within(
+                ENDED_TIMEOUT_S, lambda: all(proc.state_of(pid) == proc.STOPPED for pid in filter(has_life, stopped))
+            )
         return stopped
 
     def go_on(self) -> None:

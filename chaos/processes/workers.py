@@ -14,6 +14,7 @@ from garbagetruck.chaos.processes.cluster import LOG_LINES, POLL_S, READY_TIMEOU
 from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.processes.proxy import Wire
+from garbagetruck.chaos.processes.waiting import within
 from garbagetruck.chaos.processes.worker import PROXIES, READY
 
 _BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "
@@ -58,13 +59,11 @@ class WorkerProcess:
                 start_new_session=True,
                 env=environment | {"GARBAGETRUCK_ENDPOINTS": ",".join(proxies), PROXIES: json.dumps(proxies)},
             )
-        for _ in range(round(READY_TIMEOUT_S / POLL_S)):
-            if READY in self.orders.effects():
-                return
-            if self.exit_code is not None:
-                break
-            await asyncio.sleep(POLL_S)
-        raise ClusterFailed(f"the worker {self.name} was not accepted: {self.last_words}")
+        await within(
+            READY_TIMEOUT_S, lambda: READY in self.orders.effects() or self.exit_code is not None, poll_s=POLL_S
+        )
+        if READY not in self.orders.effects():
+            raise ClusterFailed(f"the worker {self.name} was not accepted: {self.last_words}")
 
     @property
     def last_words(self) -> str:

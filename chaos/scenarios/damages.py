@@ -41,8 +41,7 @@ async def _has_snapshots(stage: Stage, data_dir: Path) -> None:
     def both() -> bool:
         return len(snapshots(data_dir)) >= SNAPSHOTS and log_begins_late(data_dir)
 
-    if not await stage.within(SNAPSHOTS_S_MAX, both):
-        stage.fail(f"{SNAPSHOTS} snapshots are taken, and the log before them let go, within {SNAPSHOTS_S_MAX:g} s")
+    await stage.until(f"{SNAPSHOTS} snapshots are taken, and the log before them let go,", SNAPSHOTS_S_MAX, both)
 
 
 async def _refuses(stage: Stage, node_id: str, damage: Damage) -> None:

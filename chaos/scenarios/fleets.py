@@ -211,6 +211,5 @@ async def _set_up(stage: Stage, namespace: str) -> None:
 
 
 async def _until(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
-    if not await stage.within(SOON_S_MAX, holds):
-        stage.fail(f"{what} within {SOON_S_MAX:g} s")
+    await stage.until(what, SOON_S_MAX, holds)
     stage.check(what, holds=True)

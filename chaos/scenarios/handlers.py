@@ -1,7 +1,5 @@
 """Scenarios of cleanups whose handlers are held up in the middle."""
 
-from collections.abc import Callable
-
 from garbagetruck.chaos.faults.processes import Kill, Stop
 from garbagetruck.chaos.history import Attempt
 from garbagetruck.chaos.processes.vault import Decision, Deletion, Point, Vault
@@ -39,10 +37,10 @@ async def _overtaken(stage: Stage, key: str) -> None:
     vault, stale_pid = await _held_up(stage, key, Point.CLAIMED)
     async with stage.under(Stop(stage.cluster.node_of(stale_pid))):
         vault.open(Point.CLAIMED, key)
-        await _until(stage, f"another leader deletes {key}", lambda: vault.token_of(key) is None)
+        await stage.until(f"another leader deletes {key}", SOON_S_MAX, lambda: vault.token_of(key) is None)
         anew = await _leased(stage, key, LONG_MS)
         vault.put(key, anew.token)
-    await _until(stage, f"the stale handler comes to {key}", lambda: stale_pid in _pids(vault, key))
+    await stage.until(f"the stale handler comes to {key}", SOON_S_MAX, lambda: stale_pid in _pids(vault, key))
     fenced = [each for each in vault.deletions(key) if each.pid == stale_pid]
     stage.check(
         f"I5: the stale handler's deletions of {key} were refused: {_told(fenced)}; it was made anew under {anew.token}",
@@ -50,7 +48,7 @@ async def _overtaken(stage: Stage, key: str) -> None:
     )
     stage.check(f"I1: {key} is there, under its new lease", holds=vault.token_of(key) == anew.token)
     await stage.caller.release(anew.lease_id)
-    await _until(stage, f"I4: {key} is deleted after its last lease", lambda: vault.token_of(key) is None)
+    await stage.until(f"I4: {key} is deleted after its last lease", SOON_S_MAX, lambda: vault.token_of(key) is None)
 
 
 async def _ended_by_another(stage: Stage, key: str, point: Point) -> None:
@@ -59,7 +57,9 @@ async def _ended_by_another(stage: Stage, key: str, point: Point) -> None:
     stage.check(f"no acquire adopts {key} any more: {again.outcome} {again.reason}", holds=not again.ok)
     async with stage.under(Kill([stage.cluster.node_of(killed_pid)])):
         vault.open(point, key)
-        await _until(stage, f"another leader ends the cleanup of {key}", lambda: bool(_pids(vault, key) - {killed_pid}))
+        await stage.until(
+            f"another leader ends the cleanup of {key}", SOON_S_MAX, lambda: bool(_pids(vault, key) - {killed_pid})
+        )
     told = vault.deletions(key)
     once = sum(each.decision is Decision.DELETED for each in told) == 1
     stage.check(f"I4: {key} was deleted, and once: {_told(told)}", holds=once and vault.token_of(key) is None)
@@ -75,7 +75,7 @@ async def _held_up(stage: Stage, key: str, point: Point) -> tuple[Vault, int]:
     vault.shut(point, key)
     first = await _leased(stage, key, SHORT_MS)
     vault.put(key, first.token)
-    await _until(stage, f"a handler comes to {key}", lambda: vault.waiting(point, key) is not None)
+    await stage.until(f"a handler comes to {key}", SOON_S_MAX, lambda: vault.waiting(point, key) is not None)
     pid = vault.waiting(point, key)
     assert pid is not None, "it would have been a failure"
     return vault, pid
@@ -83,12 +83,6 @@ async def _held_up(stage: Stage, key: str, point: Point) -> tuple[Vault, int]:
 
 async def _leased(stage: Stage, key: str, ttl_ms: int) -> Attempt:
     return await stage.acquire(key, ttl_ms=ttl_ms, handler="vault", parameters={"key": key})
-
-
-async def _until(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
-    """Wait for a condition. A timeout is a failure."""
-    if not await stage.within(SOON_S_MAX, holds):
-        stage.fail(f"{what} within {SOON_S_MAX:g} s")
 
 
 def _pids(vault: Vault, key: str) -> set[int]:

@@ -1,7 +1,6 @@
 """Scenarios in which a running cluster is mistaken for dead (I9, I10)."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 
@@ -49,7 +48,9 @@ async def mistaken_loss_cut_off(stage: Stage) -> None:
 async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
     await stage.load(LOAD_S)
     await _leased(stage, "control", SHORT_MS)
-    await _until(stage, "a file whose lease has ended is deleted", lambda: "control" not in stage.object_folder.keys)
+    await stage.until(
+        "a file whose lease has ended is deleted", SOON_S_MAX, lambda: "control" not in stage.object_folder.keys
+    )
     holders = _Holders([await _leased(stage, f"moves-{number}", ttl_ms) for number in range(FILES)])
     left = [await _leased(stage, f"left-{number}", ttl_ms) for number in range(FILES)]
     await caught_up(stage)
@@ -157,8 +158,3 @@ async def _is_due(stubs: Stubs, key: str) -> bool:
     except grpc.aio.AioRpcError:
         return False
     return bool(answer.resource.state == resource_pb2.RESOURCE_STATE_DUE)
-
-
-async def _until(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
-    if not await stage.within(SOON_S_MAX, holds):
-        stage.fail(f"{what} within {SOON_S_MAX:g} s")
