@@ -76,7 +76,7 @@ class Network:
 
     async def block(self, ways: Iterable[StorageLink], above_bytes: int | None = None) -> ProxyReply:
         """Let nothing, or no larger packet, pass from the first node of each way to the second."""
-        return await self._order("block", ways=[*ways], above_bytes=above_bytes)
+        return await self._order("block", [*ways], above_bytes)
 
     async def unblock(self) -> ProxyReply:
         """Everything passes again, also what was held."""
@@ -84,14 +84,14 @@ class Network:
 
     async def slow(self, delay_s: float) -> ProxyReply:
         """Delay everything by this, in each direction; 0 ends it."""
-        return await self._order("slow", delay_s=delay_s)
+        return await self._order("slow", delay_s)
 
     async def cut(self) -> ProxyReply:
         """End every connection between nodes at once."""
         return await self._order("cut")
 
-    async def _order(self, order: str, **how: Any) -> ProxyReply:
-        return ProxyReply(**await asyncio.shield(self._tell({"order": order, **how})))
+    async def _order(self, order: str, *arguments: object) -> ProxyReply:
+        return ProxyReply(**await asyncio.shield(self._tell([order, *arguments])))
 
     async def _tell(self, what: object) -> Any:
         assert self._process is not None, "not open"

@@ -44,22 +44,20 @@ class Wire:
 
     def __init__(self, target: tuple[str, int]) -> None:
         self.conditions = {direction: Conditions() for direction in Direction}
-        self.cuts = 0
-        """Connections that were cut while alive."""
         self.kept_out = 0
         """Connections that had to wait because a direction was blocked."""
         self.address = ""
-        self._target = target
+        self.target = target
         self._server: asyncio.Server | None = None
-        self._pairs: set[_Pair] = set()
+        self.pairs: set[_Pair] = set()
 
     async def open(self, host: str, port: int) -> None:
         """Listen. Raises `OSError`."""
-        self._server = await asyncio.get_running_loop().create_server(self._accepted, host, port)
+        self._server = await asyncio.get_running_loop().create_server(lambda: _Pair(self).dialler, host, port)
         self.address = f"{host}:{self._server.sockets[0].getsockname()[1]}"
 
     async def close(self) -> None:
-        for pair in list(self._pairs):
+        for pair in list(self.pairs):
             pair.cut()
         if self._server is not None:
             self._server.close()
@@ -77,7 +75,7 @@ class Wire:
         """Let everything pass that was held, in its order; then whatever else had to wait."""
         for conditions in self.conditions.values():
             conditions.blocked, conditions.packet_bytes_max = False, None
-        for pair in list(self._pairs):
+        for pair in list(self.pairs):
             pair.let_go()
 
     def slow(self, delay_s: float) -> None:
@@ -87,27 +85,10 @@ class Wire:
 
     def cut(self) -> int:
         """Close every connection, dropping the bytes in flight. Return how many there were."""
-        alive = [pair for pair in self._pairs if pair.joined]
+        alive = [pair for pair in self.pairs if pair.joined]
         for pair in alive:
             pair.cut()
-        self.cuts += len(alive)
         return len(alive)
-
-    def _accepted(self) -> asyncio.Protocol:
-        pair = _Pair(self)
-        return pair.dialler
-
-    # -- for pairs ----------------------------------------------------------------------------------------------
-
-    @property
-    def target(self) -> tuple[str, int]:
-        return self._target
-
-    def enter(self, pair: "_Pair") -> None:
-        self._pairs.add(pair)
-
-    def leave(self, pair: "_Pair") -> None:
-        self._pairs.discard(pair)
 
 
 class _Pair:
@@ -126,7 +107,7 @@ class _Pair:
         return self.dialler.transport is not None and self.listener.transport is not None
 
     def accepted(self) -> None:
-        self.wire.enter(self)
+        self.wire.pairs.add(self)
         if self.wire.blocked:
             self.wire.kept_out += 1
         else:
@@ -164,7 +145,7 @@ class _Pair:
         if self.over:
             return
         self.over = True
-        self.wire.leave(self)
+        self.wire.pairs.discard(self)
         if self._dialling is not None and not self._dialling.done() and asyncio.current_task() is not self._dialling:
             self._dialling.cancel()
         for end in (self.dialler, self.listener):

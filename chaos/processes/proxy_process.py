@@ -10,7 +10,7 @@ It is a separate process because a busy driver would otherwise cut the nodes off
 import asyncio
 import json
 import sys
-from typing import Any
+from collections.abc import Callable
 
 import uvloop
 
@@ -19,39 +19,28 @@ from garbagetruck.chaos.processes.node_proxies import ConnectionKind, NodeProxie
 
 async def carry() -> None:
     """Serve until the input ends. Connections close with the process."""
-    reader, wires = await _input(), None
-    async for line in reader:
-        told = json.loads(line)
-        if wires is None:
-            wires = NodeProxies({(node, ConnectionKind(kind)): address for node, kind, address in told})
-            await wires.open()
-            answer: Any = [[*pair, kind, wires.address(*pair, kind)] for pair in wires.pairs for kind in ConnectionKind]
-        else:
-            answer = _follow(wires, **told)
-        sys.stdout.write(json.dumps(answer) + "\n")
-        sys.stdout.flush()
-
-
-def _follow(wires: NodeProxies, order: str, **how: Any) -> dict[str, int]:
-    cut = 0
-    match order:
-        case "block":
-            wires.block(map(tuple, how["ways"]), how["above_bytes"])
-        case "unblock":
-            wires.unblock()
-        case "slow":
-            wires.slow(how["delay_s"])
-        case "cut":
-            cut = wires.cut()
-        case _:
-            raise ValueError(order)
-    return {"cut": cut, "held_bytes": wires.held_bytes, "delayed_bytes": wires.delayed_bytes}
-
-
-async def _input() -> asyncio.StreamReader:
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    return reader
+    if not (listening := await reader.readline()):
+        return
+    wires = NodeProxies({(node, ConnectionKind(kind)): address for node, kind, address in json.loads(listening)})
+    await wires.open()
+    _answer([[*pair, kind, wires.address(*pair, kind)] for pair in wires.pairs for kind in ConnectionKind])
+    orders: dict[str, Callable[..., int | None]] = {
+        "block": wires.block,
+        "unblock": wires.unblock,
+        "slow": wires.slow,
+        "cut": wires.cut,
+    }
+    async for line in reader:
+        order, *arguments = json.loads(line)
+        cut = orders[order](*arguments) or 0
+        _answer({"cut": cut, "held_bytes": wires.held_bytes, "delayed_bytes": wires.delayed_bytes})
+
+
+def _answer(answer: object) -> None:
+    sys.stdout.write(json.dumps(answer) + "\n")
+    sys.stdout.flush()
 
 
 if __name__ == "__main__":

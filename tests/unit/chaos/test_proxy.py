@@ -156,7 +156,7 @@ async def test_dial_abandoned_while_blocked_never_arrives() -> None:
         bench.wire.block(Direction.OUT)
         _, writer = await bench.dial()
         writer.close()
-        await eventually(lambda: [pair for pair in bench.wire._pairs if pair.dialler.ended], TIMEOUT_S)
+        await eventually(lambda: [pair for pair in bench.wire.pairs if pair.dialler.ended], TIMEOUT_S)
         bench.wire.unblock()
         await bench.pair()  # the next one does, and alone
         assert bench.arrived.empty()
