@@ -9,8 +9,10 @@ import os
 import time
 from pathlib import Path
 
+from typing_extensions import override
+
 from garbagetruck.chaos.processes.orders import Orders
-from garbagetruck.cluster.raft.disk import REAL_DISK, DiskFile
+from garbagetruck.cluster.raft.disk import DiskFile, RealDisk
 
 FULL, READ_ONLY, SYNC_FAILS, HUNG, SLOW = "full", "read-only", "sync-fails", "hung", "slow"
 SYNC_ERRORS = {READ_ONLY: errno.EROFS, SYNC_FAILS: errno.EIO}
@@ -97,33 +99,25 @@ class UnreliableFile:
             self._orders.room(self.path)
 
 
-class UnreliableDisk:
+class UnreliableDisk(RealDisk):
     """The `Disk` of the operating system, under orders."""
 
     def __init__(self, orders: Path) -> None:
         self._orders = DiskOrders(Orders(orders))
 
-    def make_folder(self, path: Path) -> bool:
-        return REAL_DISK.make_folder(path)
-
-    def names(self, folder: Path) -> list[str]:
-        return REAL_DISK.names(folder)
-
+    @override
     def create(self, path: Path) -> DiskFile:
-        return UnreliableFile(REAL_DISK.create(path), self._orders)
+        return UnreliableFile(super().create(path), self._orders)
 
+    @override
     def open(self, path: Path) -> DiskFile:
-        return UnreliableFile(REAL_DISK.open(path), self._orders)
+        return UnreliableFile(super().open(path), self._orders)
 
-    def rename(self, source: Path, target: Path) -> None:
-        REAL_DISK.rename(source, target)
-
-    def unlink(self, path: Path) -> None:
-        REAL_DISK.unlink(path)
-
+    @override
     def sync_folder(self, folder: Path) -> None:
         self._orders.sync(folder)
-        REAL_DISK.sync_folder(folder)
+        super().sync_folder(folder)
 
+    @override
     def free_bytes(self, folder: Path) -> int:
-        return 0 if self._orders.full() else REAL_DISK.free_bytes(folder)
+        return 0 if self._orders.full() else super().free_bytes(folder)
