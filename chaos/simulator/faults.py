@@ -66,7 +66,7 @@ class ClusterFaults(Faults):
     def flap(self, host: Host, last_ms: int) -> None:
         """Isolate and reconnect the host repeatedly."""
         apart_ms = min(self._random.choice(FLAP_MS), last_ms)
-        self._isolate(host, apart_ms)
+        self._isolate(host.name, apart_ms)
         if last_ms > 2 * apart_ms:
             self._end_after(2 * apart_ms, lambda: self.flap(host, last_ms - 2 * apart_ms))
 
@@ -105,7 +105,7 @@ class ClusterFaults(Faults):
 
     def no_store(self, host: Host, last_ms: int) -> None:
         del host
-        self._cut_off(STORE, last_ms)
+        self._isolate(STORE, last_ms)
 
     def no_depot(self, host: Host, last_ms: int) -> None:
         """The storage outside the nodes is out of reach of all of them, or of one."""
@@ -122,11 +122,6 @@ class ClusterFaults(Faults):
             host.kill()
             self._end_after(RESTART_MS, host.start)
         self.watch()
-
-    def _cut_off(self, name: str, last_ms: int) -> None:
-        before = set(self._network.conditions.cut)
-        self._network.isolate(name, [each.name for each in self._hosts])
-        self._mend_after(last_ms, before)
 
     # --- majorities -------------------------------------------------------------------------------------------------
 

@@ -23,7 +23,6 @@ class Span:
 @dataclass(frozen=True, slots=True)
 class Removal:
     key: str
-    bearing: int
     token: int
     at_ns: int
 
@@ -41,8 +40,6 @@ class Oracle:
     ended: set[str] = field(default_factory=set)
     """The leases that the cluster has called ended."""
     removals: list[Removal] = field(default_factory=list)
-    checks: int = 0
-    """How many checks were made."""
     spared: dict[str, list[Span]] = field(default_factory=dict)
     """By key."""
     timers: set[str] = field(default_factory=set)
@@ -70,7 +67,6 @@ class Oracle:
 
     def not_applied(self, request_id: str, error: str) -> None:
         """An attempt failed with an error that promises that nothing was applied, nor will be."""
-        self.checks += 1
         self._attempts[request_id] -= 1
         if request_id in self._created and not self._attempts[request_id]:
             self.fail(f"I11: lease {self._created[request_id]} was made, and its request answered with {error}")
@@ -87,7 +83,6 @@ class Oracle:
         session_id: str = "",
     ) -> None:
         """An acquire was acknowledged, just now. `remaining_ms` 0: the answer is that the lease is over already."""
-        self.checks += 1
         first_sent_ns = self._first_sent_ns.get(request_id, sent_ns)
         first = self._answers.setdefault(request_id, (lease_id, token))
         if first != (lease_id, token):
@@ -143,7 +138,6 @@ class Oracle:
 
     def told_ended(self, lease_id: str, what: str) -> None:
         """The cluster said that a lease is over: by a refusal, an event, or in a linearizable read."""
-        self.checks += 1
         self.ended.add(lease_id)
         if self.protected(lease_id):
             lease = self.model.by_lease[lease_id]
@@ -151,7 +145,6 @@ class Oracle:
             self.fail(f"I7: lease {lease_id} on {lease.key} was ended {left_ms:.3f} ms too early, or more ({what})")
 
     def session_told_ended(self, session_id: str, what: str) -> None:
-        self.checks += 1
         session = self.model.sessions[session_id]
         if (left_ns := min(session.until_ns, session.closed_ns) - self.now_ns()) > 0:
             self.fail(f"I7: session {session_id} was ended {left_ns / NS_PER_MS:.3f} ms too early, or more ({what})")
@@ -169,12 +162,11 @@ class Oracle:
 
     def removed(self, key: str, bearing: int, token: int, asked_ns: int | None = None) -> None:
         """A cleanup removed an object, just now. `asked_ns`: when its handler asked the store for it, if not now."""
-        self.checks += 1
         begun_ns = self.now_ns() if asked_ns is None else asked_ns
         for span in self.spared.get(key, ()):
             if span.since_ns <= begun_ns < span.until_ns:
                 self.fail(f"I1: {key} was removed under token {token}, by a cleanup that began while {span.why}")
-        removal = Removal(key, bearing, token, self.now_ns())
+        removal = Removal(key, token, self.now_ns())
         self.removals.append(removal)
         if key in self.foreign:
             self.fail(f"I1: {key}, which no resource names, was removed under token {token}")
@@ -208,7 +200,6 @@ class Oracle:
 
     def created(self, request_id: str, lease_id: str, *, is_timer: bool = False) -> None:
         """An applied entry created a lease. That of a ticket has no request id."""
-        self.checks += 1
         if is_timer:
             self.timers.add(lease_id)
         if request_id and not self._attempts[request_id]:
@@ -258,7 +249,6 @@ class Oracle:
 
     def stamped(self, clock_ms: int, stamped_at_ns: int) -> None:
         """A batch was committed; when it was stamped, and with what. In the order of the log."""
-        self.checks += 1
         lead_ns = clock_ms * NS_PER_MS - stamped_at_ns
         if self._least_lead_ns is not None and lead_ns >= self._least_lead_ns + NS_PER_MS:
             gained_ms = (lead_ns - self._least_lead_ns) / NS_PER_MS
@@ -268,7 +258,6 @@ class Oracle:
 
     def no_majority(self, from_ns: int, to_ns: int, allowance_ms: int) -> None:
         """Between these moments no node could reach a majority. Called when all that was stamped in it is known."""
-        self.checks += 1
         before = [stamp for stamp in self._stamps if stamp[0] <= from_ns]
         after = [stamp for stamp in self._stamps if stamp[0] >= to_ns]
         if not before or not after:

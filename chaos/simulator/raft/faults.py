@@ -179,15 +179,15 @@ class Faults:
         self._end_after(last_ms, replace)
 
     def cut(self, host: Host, last_ms: int) -> None:
-        self._isolate(host, last_ms)
+        self._isolate(host.name, last_ms)
 
     def one_way(self, host: Host, last_ms: int) -> None:
         inbound = self._random.happens(0.5)
-        self._isolate(host, last_ms, inbound=inbound, outbound=not inbound)
+        self._isolate(host.name, last_ms, inbound=inbound, outbound=not inbound)
 
-    def _isolate(self, host: Host, last_ms: int, *, inbound: bool = True, outbound: bool = True) -> None:
+    def _isolate(self, name: str, last_ms: int, *, inbound: bool = True, outbound: bool = True) -> None:
         before = set(self._network.conditions.cut)
-        self._network.isolate(host.name, [each.name for each in self._hosts], inbound=inbound, outbound=outbound)
+        self._network.isolate(name, [each.name for each in self._hosts], inbound=inbound, outbound=outbound)
         self._mend_after(last_ms, before)
 
     def cut_pair(self, host: Host, last_ms: int) -> None:

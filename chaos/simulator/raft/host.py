@@ -58,7 +58,7 @@ class Host:
         self._chance = world.random(f"host-{name}" if generation == 1 else f"host-{name}-{generation}")
         self.disk = self._empty_disk()
         self.is_low_on_memory = False
-        self.speed = DiskSpeed(world, world.random(f"speed-{self.disk_id.removeprefix('disk-')}"))
+        self.speed = DiskSpeed(world.random(f"speed-{self.disk_id.removeprefix('disk-')}"))
         self.station = cluster.wires.station(name)
         self.peer_station = cluster.peer_wires.station(name)
         self.clock = self._boot()
@@ -157,8 +157,7 @@ class Host:
 
     def _interrupt(self, *, kill_only: bool) -> None:
         node = self.node
-        self._kill_only = kill_only
-        self.disk.lose_power_at = self.disk.steps + self._chance.randint(1, STEPS_AHEAD_MAX)
+        self.end_at_next_step(kill_only=kill_only)
         if node is not None and not self.speed.is_stalled:
             if node.writer is not None and node.writer.has_work:
                 node.writer.write()

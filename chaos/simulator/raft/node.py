@@ -259,7 +259,7 @@ class RaftNode(LogListener):
             term = self._pending.pop(entry.payload, None)
             if term is not None:
                 self.entered_term = max(self.entered_term, term)
-                oracle.acknowledged(entry.index, entry.payload)
+                oracle.acknowledged(entry.index)
         oracle.applied(self.name, machine.index, entries, applied_index, machine.checksum)
         machine.index = applied_index
         self._follow_members()

@@ -100,9 +100,8 @@ class RaftOracle:
         if index != state_index or index >= len(self._checksums) or self._checksums[index] != checksum:
             self._fail(f"I3: {name} goes on from a state that is not the one behind {index}")
 
-    def acknowledged(self, index: int, payload: bytes) -> None:
+    def acknowledged(self, index: int) -> None:
         """An entry was acknowledged to its proposer."""
-        del payload
         self.acknowledgements += 1
         self.acknowledged_max = max(self.acknowledged_max, index)
 

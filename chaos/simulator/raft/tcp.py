@@ -53,7 +53,6 @@ class SimulatedTcp:
         self._name = name
         self.stations: dict[str, NetworkInterface] = {}
         self.tap: Callable[[str, str, bytes], None] = lambda _source, _target, _data: None
-        self.lost = 0
         self._network = network
         self._chances: dict[tuple[str, str], RandomStream] = {}
 
@@ -65,14 +64,12 @@ class SimulatedTcp:
     def passes(self, source: NetworkInterface, target: NetworkInterface) -> bool:
         """Whether what is sent now gets through."""
         loss = self._network.conditions.loss
-        passes = (
+        return (
             not source.is_dark
             and not target.is_dark
             and self._network.passes(source.name, target.name)
             and not (loss and self._chance(source, target).happens(loss))
         )
-        self.lost += not passes
-        return passes
 
     def delay_ns(self, source: NetworkInterface, target: NetworkInterface) -> int:
         low, high = self._network.conditions.delay_ms

@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.disk import PowerLoss
-from garbagetruck.chaos.simulator.world import Process, RandomStream, World
+from garbagetruck.chaos.simulator.world import Process, RandomStream
 from garbagetruck.cluster.raft.errors import DiskFailed
 from garbagetruck.cluster.raft.journal.writer import JournalWriter
 
@@ -24,8 +24,7 @@ ResultT = TypeVar("ResultT")
 class DiskSpeed:
     """How long the disk takes. A stalled one does nothing until it goes on."""
 
-    def __init__(self, world: World, chance: RandomStream) -> None:
-        self._world = world
+    def __init__(self, chance: RandomStream) -> None:
         self._chance = chance
         self._waiting: list[tuple[Process, Callable[[], object]]] = []
         self.is_stalled = False
