@@ -12,6 +12,7 @@ import errno
 import os
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 from garbagetruck.cluster.raft.disk import DiskFile
@@ -237,40 +238,36 @@ class SimulatedDisk:
         return inode
 
 
+@dataclass(frozen=True)
 class SimulatedFile:
     """An open file, until power is lost or the process dies."""
 
-    def __init__(self, disk: SimulatedDisk, path: Path, inode: _Inode, boot: int) -> None:
-        self._disk = disk
-        self._path = path
-        self._inode = inode
-        self._boot = boot
-
-    @property
-    def path(self) -> Path:
-        return self._path
+    disk: SimulatedDisk
+    path: Path
+    inode: _Inode
+    boot: int
 
     def size(self) -> int:
-        return len(self._inode.seen)
+        return len(self.inode.seen)
 
     def read(self, length: int, offset: int) -> bytes:
-        return bytes(self._inode.seen[offset : offset + length])
+        return bytes(self.inode.seen[offset : offset + length])
 
     def write(self, data: bytes, offset: int) -> None:
-        self._disk.grow(self._path, self._inode, offset + len(data))
-        self._step("write", lambda: self._inode.change(offset, bytes(data)))
+        self.disk.grow(self.path, self.inode, offset + len(data))
+        self._step("write", lambda: self.inode.change(offset, bytes(data)))
 
     def write_durably(self, data: bytes, offset: int) -> None:
         self.write(data, offset)
         self.sync()
 
     def allocate(self, size: int) -> None:
-        if size > len(self._inode.seen):
-            self._disk.grow(self._path, self._inode, size)
-            self._step("allocate", lambda: self._inode.change(size, None))
+        if size > len(self.inode.seen):
+            self.disk.grow(self.path, self.inode, size)
+            self._step("allocate", lambda: self.inode.change(size, None))
 
     def truncate(self, size: int) -> None:
-        self._step("truncate", lambda: self._inode.change(size, None))
+        self._step("truncate", lambda: self.inode.change(size, None))
 
     def sync(self) -> None:
         self._sync("sync")
@@ -283,10 +280,10 @@ class SimulatedFile:
 
     def _sync(self, operation: str) -> None:
         try:
-            self._step(operation, self._inode.settle)
+            self._step(operation, self.inode.settle)
         except OSError:
-            self._inode.changes.clear()
+            self.inode.changes.clear()
             raise
 
     def _step(self, operation: str, do: Callable[[], None]) -> None:
-        self._disk.step(operation, self._path, do, boot=self._boot)
+        self.disk.step(operation, self.path, do, boot=self.boot)

@@ -11,6 +11,7 @@ nothing.
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -292,37 +293,28 @@ class End(asyncio.Transport):
 # A cut delays a connect, a host without a listener refuses it, and the kernel of a stopped process accepts it.
 
 
+@dataclass(frozen=True, kw_only=True)
 class WireNetwork(RaftNetwork):
     """One process's network. `on_bug` receives the errors that a link's owner raises."""
 
-    def __init__(
-        self,
-        *,
-        wires: SimulatedTcp,
-        station: NetworkInterface,
-        process: Process,
-        handshake_s: float,
-        on_bug: Callable[[BaseException], None],
-        wire_format: WireFormat = RAFT,
-    ) -> None:
-        self._wires = wires
-        self._station = station
-        self._process = process
-        self._handshake_s = handshake_s
-        self._on_bug = on_bug
-        self._wire_format = wire_format
+    wires: SimulatedTcp
+    station: NetworkInterface
+    process: Process
+    handshake_s: float
+    on_bug: Callable[[BaseException], None]
+    wire_format: WireFormat = RAFT
 
     @override
     async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
-        self._station.listening = self._process
-        self._station.accept = lambda end: end.open(self._link(owner, None, end))
+        self.station.listening = self.process
+        self.station.accept = lambda end: end.open(self._link(owner, None, end))
 
     @override
     async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[End | None] = loop.create_future()
-        _Connect(self._wires, self._station, self._wires.stations[peer.node_id], self._process, answer).attempt()
-        async with asyncio.timeout(self._handshake_s):
+        _Connect(self.wires, self.station, self.wires.stations[peer.node_id], self.process, answer).attempt()
+        async with asyncio.timeout(self.handshake_s):
             end = await answer
         if end is None:
             raise ConnectionRefusedError("nobody listens there")
@@ -330,40 +322,33 @@ class WireNetwork(RaftNetwork):
 
     @override
     async def close(self) -> None:
-        if self._station.listening is self._process:
-            self._station.accept = self._station.listening = None
+        if self.station.listening is self.process:
+            self.station.accept = self.station.listening = None
 
     def _link(self, owner: LinkOwner, expected: str | None, end: End) -> Link:
         return Link(
-            wire_format=self._wire_format,
+            wire_format=self.wire_format,
             owner=owner,
             expected=expected,
             address=end.other.station.name,
-            monotonic_ns=self._process.clock.monotonic_ns,
-            on_bug=self._on_bug,
+            monotonic_ns=self.process.clock.monotonic_ns,
+            on_bug=self.on_bug,
         )
 
 
+@dataclass(frozen=True)
 class _Connect:
     """One attempt to connect."""
 
-    def __init__(
-        self,
-        wires: SimulatedTcp,
-        here: NetworkInterface,
-        there: NetworkInterface,
-        process: Process,
-        answer: "asyncio.Future[End | None]",
-    ) -> None:
-        self._wires = wires
-        self._here = here
-        self._there = there
-        self._process = process
-        self._answer = answer
+    wires: SimulatedTcp
+    here: NetworkInterface
+    there: NetworkInterface
+    process: Process
+    answer: "asyncio.Future[End | None]"
 
     def attempt(self) -> None:
-        wires, here, there = self._wires, self._here, self._there
-        if not self._process.alive or self._answer.done():
+        wires, here, there = self.wires, self.here, self.there
+        if not self.process.alive or self.answer.done():
             return
         if wires.passes(here, there) and wires.passes(there, here):
             wires.world.after(wires.delay_ns(here, there), self._arrive)
@@ -371,18 +356,18 @@ class _Connect:
             wires.world.after(RETRY_NS, self.attempt)
 
     def _arrive(self) -> None:
-        wires, there = self._wires, self._there
+        wires, there = self.wires, self.there
         if there.is_dark:
             self.attempt()
             return
         mine = None
-        if there.accept is not None and there.listening is not None and self._process.alive:
+        if there.accept is not None and there.listening is not None and self.process.alive:
             accept, process = there.accept, there.listening
-            mine, other = End(wires, self._here, self._process), End(wires, there, process)
+            mine, other = End(wires, self.here, self.process), End(wires, there, process)
             mine.join(other)
             other.join(mine)
             process.post(0, lambda: process.loop.call_soon(self._accept, accept, other))
-        self._process.post(wires.delay_ns(there, self._here), lambda: self._process.loop.call_soon(self._settle, mine))
+        self.process.post(wires.delay_ns(there, self.here), lambda: self.process.loop.call_soon(self._settle, mine))
 
     @staticmethod
     def _accept(accept: Accept, end: End) -> None:
@@ -390,7 +375,7 @@ class _Connect:
             accept(end)
 
     def _settle(self, end: End | None) -> None:
-        if not self._answer.done():
-            self._answer.set_result(end)
+        if not self.answer.done():
+            self.answer.set_result(end)
         elif end is not None and not end.is_gone:
             end.reset_other()
