@@ -7,7 +7,6 @@ is undecided, not passed.
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 
 from garbagetruck.chaos.checkers.promises import Promises, promises_of
 from garbagetruck.chaos.checkers.search import STEPS_MAX, Act, Call, Calls, SearchOutcome, SearchResult, search
@@ -46,22 +45,10 @@ def _searched(history: History, steps_max: int) -> Iterator[tuple[str, SearchRes
             yield key, search(calls, steps_max=steps_max)
 
 
-@dataclass(slots=True)
-class _Resource:
-    """The calls that are collected for one resource."""
-
-    answered: list[Call] = field(default_factory=list)
-    may_start_ns: dict[str, int] = field(default_factory=dict)
-    may_end_ns: dict[str, int] = field(default_factory=dict)
-
-    def made(self) -> Calls:
-        return Calls(answered=self.answered, may_start_ns=self.may_start_ns, may_end_ns=self.may_end_ns)
-
-
 def calls_of(history: History) -> dict[str, Calls]:
     """Each resource's calls, by its key."""
     promises = promises_of(history)
-    resources: dict[str, _Resource] = defaultdict(_Resource)
+    resources: dict[str, Calls] = defaultdict(Calls)
     _acquires(promises, resources)
     _endings(history, promises, resources)
     of_session: dict[str, list[Promise]] = defaultdict(list)
@@ -70,10 +57,10 @@ def calls_of(history: History) -> dict[str, Calls]:
     for attempt in history.of(Attempt):
         for key, call in _answers(attempt, promises, of_session):
             resources[key].answered.append(call)
-    return {key: resource.made() for key, resource in resources.items()}
+    return dict(resources)
 
 
-def _acquires(promises: Promises, resources: dict[str, _Resource]) -> None:
+def _acquires(promises: Promises, resources: dict[str, Calls]) -> None:
     """Treat all attempts of a request as one call, which lasts from the first send to the first answer."""
     for promise in promises.by_lease.values():
         resource = resources[promise.key]
@@ -96,7 +83,7 @@ def _acquires(promises: Promises, resources: dict[str, _Resource]) -> None:
         resource.may_end_ns[attempt.request_id] = since_ns + (0 if attempt.session_id else attempt.ttl_ms * NS_PER_MS)
 
 
-def _endings(history: History, promises: Promises, resources: dict[str, _Resource]) -> None:
+def _endings(history: History, promises: Promises, resources: dict[str, Calls]) -> None:
     """Find from when each lease may have ended because its holder gave it up."""
     closed_ns: dict[str, int] = {}
     for attempt in history.of(Attempt):

@@ -7,7 +7,7 @@ An optional event (an expiry, an unanswered call) is postponed until an answer n
 for ever, so postponing it loses no valid order.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -45,10 +45,10 @@ class Call:
 class Calls:
     """All that concerns one resource."""
 
-    answered: Sequence[Call]
-    may_start_ns: Mapping[str, int]
+    answered: list[Call] = field(default_factory=list)
+    may_start_ns: dict[str, int] = field(default_factory=dict)
     """From when on leases may have been made whose acquires nobody answered."""
-    may_end_ns: Mapping[str, int]
+    may_end_ns: dict[str, int] = field(default_factory=dict)
     """From when on a lease may be over without an answer that says so."""
 
 
