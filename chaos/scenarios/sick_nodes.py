@@ -82,14 +82,14 @@ async def _alerts(stage: Stage, node_id: str) -> bool:
     return bool(failing or low) or connected in range(len(stage.cluster.ids) - 1)
 
 
-SCENARIOS = (
-    _row("hung-disk", "The data disk hangs", 18, _disk(HUNG)),
-    _row("very-slow-disk", "Every fsync takes 0.8 s longer", 18, _disk(f"{SLOW} 0.8")),
-    _row("disk-full", "The data disk is full", 18, _disk(FULL), exits=True),
-    _row("read-only-disk", "The data disk turns read-only", 18, _disk(READ_ONLY), exits=True),
-    _row("fsync-fails", "An fsync fails", 18, _disk(SYNC_FAILS), exits=True),
-    _row("one-way", "Links work in one direction", 15, lambda n, _: deaf(n), lambda n, _: mute(n), _link(None)),
-    _row("large-packets", "Links lose large packets", 15, _all_links, _link(MTU_BYTES)),
-    _row("starved-node", "A node is starved of processor time", 23, lambda sick, _: Starve(sick)),
-    _row("sick-of-five", "A disk hangs, or a link fails, among five nodes", 15, _disk(HUNG), _link(MTU_BYTES), nodes=5),
+hung_disk = _row("hung-disk", "The data disk hangs", 18, _disk(HUNG))
+very_slow_disk = _row("very-slow-disk", "Every fsync takes 0.8 s longer", 18, _disk(f"{SLOW} 0.8"))
+disk_full = _row("disk-full", "The data disk is full", 18, _disk(FULL), exits=True)
+read_only_disk = _row("read-only-disk", "The data disk turns read-only", 18, _disk(READ_ONLY), exits=True)
+fsync_fails = _row("fsync-fails", "An fsync fails", 18, _disk(SYNC_FAILS), exits=True)
+one_way = _row("one-way", "Links work in one direction", 15, lambda n, _: deaf(n), lambda n, _: mute(n), _link(None))
+large_packets = _row("large-packets", "Links lose large packets", 15, _all_links, _link(MTU_BYTES))
+starved_node = _row("starved-node", "A node is starved of processor time", 23, lambda sick, _: Starve(sick))
+sick_of_five = _row(
+    "sick-of-five", "A disk hangs, or a link fails, among five nodes", 15, _disk(HUNG), _link(MTU_BYTES), nodes=5
 )
