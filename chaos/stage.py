@@ -143,18 +143,22 @@ class Stage:
     async def acquire(self, key: str, *, ttl_ms: int, handler: str, parameters: dict[str, str]) -> Attempt:
         """A lease that the scenario itself holds. Asked for until it is granted, or it is a failure."""
         cleanup = cleanup_spec_pb2.CleanupSpec(handler=handler, parameters=parameters)
+        async with self.in_time(f"{key} can be leased", PROGRESS_S_MAX):
+            request_id = self.caller.fresh_request_id()
+            while not (attempt := await self.caller.acquire(key, request_id, ttl_ms=ttl_ms, cleanup=cleanup)).ok:
+                if attempt.outcome is Outcome.REFUSED:
+                    request_id = self.caller.fresh_request_id()
+                await asyncio.sleep(POLL_S)
+            return attempt
+
+    @asynccontextmanager
+    async def in_time(self, what: str, seconds: float) -> AsyncIterator[None]:
+        """The scenario cannot continue unless the body ends in time. Raises `ClusterFailed`."""
         try:
-            async with asyncio.timeout(PROGRESS_S_MAX):
-                request_id = self.caller.fresh_request_id()
-                while True:
-                    attempt = await self.caller.acquire(key, request_id, ttl_ms=ttl_ms, cleanup=cleanup)
-                    if attempt.ok:
-                        return attempt
-                    if attempt.outcome is Outcome.REFUSED:
-                        request_id = self.caller.fresh_request_id()
-                    await asyncio.sleep(POLL_S)
+            async with asyncio.timeout(seconds):
+                yield
         except TimeoutError:
-            self.fail(f"{key} can be leased within {PROGRESS_S_MAX:g} s")
+            self.fail(f"{what} within {seconds:g} s")
 
     async def within(self, seconds: float, holds: Callable[[], bool]) -> bool:
         """Poll for a condition, and return whether it held in time."""

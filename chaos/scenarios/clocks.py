@@ -71,15 +71,12 @@ async def _lease(stage: Stage) -> Attempt:
 
 async def _lived_ms(stage: Stage, lease: Attempt, answered: set[str]) -> int:
     """Measure the time from the acquire until the lease is seen to have ended."""
-    try:
-        async with asyncio.timeout(END_S_MAX):
-            for node_id in itertools.cycle(stage.cluster.ids):
-                seen = await stage.caller.read(lease.lease_id, node_id)
-                if seen.outcome in {Outcome.OK, Outcome.REFUSED}:
-                    answered.add(node_id)
-                if seen.outcome is Outcome.REFUSED:
-                    return (seen.ended_ns - lease.sent_ns) // NS_PER_MS
-                await asyncio.sleep(LOOK_S)
-    except TimeoutError:
-        pass
-    return stage.fail(f"a lease of {TTL_MS} ms is over within {END_S_MAX:g} s")
+    nodes = itertools.cycle(stage.cluster.ids)
+    async with stage.in_time(f"a lease of {TTL_MS} ms is over", END_S_MAX):
+        while True:
+            seen = await stage.caller.read(lease.lease_id, next(nodes))
+            if seen.outcome in {Outcome.OK, Outcome.REFUSED}:
+                answered.add(seen.node)
+            if seen.outcome is Outcome.REFUSED:
+                return (seen.ended_ns - lease.sent_ns) // NS_PER_MS
+            await asyncio.sleep(LOOK_S)

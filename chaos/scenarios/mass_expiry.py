@@ -125,14 +125,10 @@ class _Mass:
 
     async def until(self, holds: Callable[[int], bool]) -> int:
         """Wait until the number of remaining leases meets a condition, and return it."""
-        most_s = ENDED_S_MAX + self.stage.plan.size / PER_S
-        try:
-            async with asyncio.timeout(most_s):
-                while not holds(left := await self.left()):  # noqa: ASYNC110 - another process counts
-                    await asyncio.sleep(LOOK_S)
-                return left
-        except TimeoutError:
-            return self.stage.fail(f"the mass ends within {most_s:g} s")
+        async with self.stage.in_time("the mass ends", ENDED_S_MAX + self.stage.plan.size / PER_S):
+            while not holds(left := await self.left()):  # noqa: ASYNC110 - another process counts
+                await asyncio.sleep(LOOK_S)
+            return left
 
     async def _in_parts(self, do: Callable[[int], Awaitable[None]]) -> None:
         gate = asyncio.Semaphore(AT_ONCE)

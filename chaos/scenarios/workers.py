@@ -214,7 +214,5 @@ def _tombstones(sites: Sequence[Site]) -> list[str]:
 
 
 async def _soon(stage: Stage, what: str, *work: Awaitable[None]) -> None:
-    try:
-        await asyncio.wait_for(asyncio.gather(*work), SOON_S_MAX)
-    except TimeoutError:
-        stage.fail(f"{what} within {SOON_S_MAX:g} s")
+    async with stage.in_time(what, SOON_S_MAX):
+        await asyncio.gather(*work)
