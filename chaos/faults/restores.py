@@ -24,15 +24,15 @@ class RestoredElsewhere(DatabaseFault):
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
         self.elsewhere = RestoredCluster(cluster)
-        await self.elsewhere.__aenter__()
+        await self.elsewhere.open()
 
     @override
     async def cure(self, database: Database, cluster: Cluster) -> None:
         if self.elsewhere is None or not self.elsewhere.report:
             return  # it did not come to that
         restored = await self.elsewhere.status()
+        await self.elsewhere.close()
         old = await cluster.status(await cluster.leader())
         reason = old.cleanup.pause_reason if old is not None else ""
         if restored is not None and restored.incarnation > 1 and FOLLOWED in reason:
             self.proof = f"incarnation {restored.incarnation} serves, and the old one knows: {reason}"
-        await self.elsewhere.close()

@@ -8,7 +8,7 @@ import json
 import os
 import signal
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import grpc.aio
 import tomlkit
@@ -34,7 +34,7 @@ RESTORE_TIMEOUT_S = 60.0
 
 
 class RestoredCluster:
-    """`async with`: it serves inside, with its cleanups paused, and is gone afterwards."""
+    """It serves after `open`, with its cleanups paused. Call `close` in any case."""
 
     def __init__(self, old: Cluster) -> None:
         self.report: dict[str, Any] = {}
@@ -53,18 +53,7 @@ class RestoredCluster:
     def log(self) -> Path:
         return self._folder / f"{ID}.log"
 
-    async def __aenter__(self) -> Self:
-        try:
-            await self._open()
-        except BaseException:
-            await self.close()
-            raise
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    async def _open(self) -> None:
+    async def open(self) -> None:
         self._folder.mkdir()
         base_port = free_base_port(1)
         places = {part: f"127.0.0.1:{base_port + offset + 1}" for part, offset in OFFSETS.items()}
