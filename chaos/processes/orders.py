@@ -27,7 +27,7 @@ class Orders:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._bites = bites_beside(path)
+        self._bites = path.with_name(path.name + ".bites")
 
     # -- the driver's side ---------------------------------------------------------------------------------------------
 
@@ -60,8 +60,3 @@ class Orders:
         """Record an effect."""
         with self._bites.open("a", encoding="utf-8") as stream:
             stream.write(what + "\n")
-
-
-def bites_beside(orders: Path) -> Path:
-    """Return the path of the effects file."""
-    return orders.with_name(orders.name + ".bites")

@@ -24,11 +24,6 @@ class SmallDisk:
     def mounted(self) -> bool:
         return self.path.is_mount()
 
-    @property
-    def free_bytes(self) -> int:
-        status = os.statvfs(self.path)
-        return status.f_bavail * status.f_frsize
-
     def why_not(self) -> str:
         """Try to mount one. Return the reason for a failure, or an empty string."""
         if os.geteuid() != 0:

@@ -1,6 +1,5 @@
 """The result of a simulated run."""
 
-import hashlib
 from dataclasses import dataclass
 from enum import Enum
 
@@ -20,7 +19,3 @@ class Result:
     violations: tuple[str, ...]
     history: tuple[str, ...]
     summary: str
-
-    @property
-    def fingerprint(self) -> str:
-        return hashlib.sha256("\n".join(self.history).encode()).hexdigest()[:16]

@@ -40,7 +40,7 @@ def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold(world, seed):
 @pytest.mark.parametrize("world", SEEDS)
 def test_seeds_differ_and_faults_take_effect(world):
     results = [result_of(world, seed) for seed in ALL_SEEDS[world]]
-    assert len({each.fingerprint for each in results}) == len(results)
+    assert len({each.history for each in results}) == len(results)
     assert sum(each.verdict is RunOutcome.PASSED for each in results) > len(results) / 2
     for untouched in (" restored=0 ", " dark=0 ", " terms=1 "):
         assert any(untouched not in each.summary for each in results)

@@ -1,6 +1,7 @@
 """The PostgreSQL server of a chaos run fails on order, and never outlives the run."""
 
 import asyncio
+import shutil
 import signal
 import subprocess
 import sys
@@ -85,8 +86,8 @@ async def test_small_disk_fills_frees_and_unmounts(tmp_path: Path) -> None:
             pytest.skip(why_not)
         disk.mount()
         await asyncio.to_thread(disk.fill)
-        assert disk.free_bytes == 0
+        assert shutil.disk_usage(disk.path).free == 0
         disk.relieve()
-        assert disk.free_bytes > 1 << 20
+        assert shutil.disk_usage(disk.path).free > 1 << 20
         disk.unmount()
         assert not disk.mounted

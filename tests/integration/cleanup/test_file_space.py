@@ -4,6 +4,7 @@ import asyncio
 import errno
 import itertools
 import os
+import shutil
 import subprocess
 import time
 from contextlib import AsyncExitStack
@@ -374,7 +375,7 @@ async def test_with_a_floor_a_small_disk_never_fills(small, scarce):
     async with AsyncExitStack() as stack:
         nodes = await start_nodes(stack, small.path, 3, "16MiB")
         await upload(nodes[0], small.path, 150, MIB if scarce == "bytes" else 1)
-        await eventually(lambda: small.free_bytes >= 16 * MIB)
+        await eventually(lambda: shutil.disk_usage(small.path).free >= 16 * MIB)
     left, spaces = in_trash(small.path), [space for node in nodes for space in node.list_space()]
     assert 28 <= len(left) < 150
     assert left == [f"{number:03}" for number in range(150 - len(left), 150)]
@@ -391,7 +392,7 @@ async def test_a_small_disk_fills_without_a_floor_and_recovers_with_one(small):
             await upload(leader, small.path, 150)
         small.fill()
         await start_nodes(stack, small.path, 1, "25%")
-        await eventually(lambda: small.free_bytes >= SIZE_BYTES / 4)
+        await eventually(lambda: shutil.disk_usage(small.path).free >= SIZE_BYTES / 4)
     assert len(in_trash(small.path)) >= 30
 
 
@@ -411,7 +412,7 @@ async def test_a_disk_that_frees_late_keeps_its_newest_entries(small, kind, monk
         write(small.path, name, "x" * 4 * MIB)
     await throw_away(small.path, *NAMES)
     run("sync", "-f", small.path)
-    purger = Purger(0, floor=Floor(size_bytes=small.free_bytes + 6 * MIB))
+    purger = Purger(0, floor=Floor(size_bytes=shutil.disk_usage(small.path).free + 6 * MIB))
     with walk.closing(os.open(small.path, os.O_PATH)) as descriptor:
         for _ in range(20):
             purger.turn(descriptor)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.chaos.processes.disk import FULL, SLOW, SYNC_FAILS, UnreliableDisk
-from garbagetruck.chaos.processes.orders import bites_beside
+from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.__main__ import main
 from garbagetruck.cluster.raft.disk import REAL_DISK, DiskFile
 
@@ -32,8 +32,7 @@ def file(disk: UnreliableDisk, tmp_path: Path) -> DiskFile:
 
 
 def bites(orders: Path) -> list[str]:
-    path = bites_beside(orders)
-    return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+    return Orders(orders).effects()
 
 
 def test_disk_works_normally_without_fault(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:
