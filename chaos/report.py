@@ -1,7 +1,7 @@
 """The report of a run, as JSON or as a readable timeline."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
@@ -29,13 +29,13 @@ class Report:
     scenario: str
     seed: int
     verdict: RunOutcome
-    violations: tuple[str, ...]
+    violations: tuple[str, ...] = ()
     doubts: tuple[str, ...]
     repeat: str
     """The command that does it again."""
-    seconds: float
-    counts: dict[str, Any]
-    timeline: tuple[str, ...]
+    seconds: float = 0.0
+    counts: dict[str, Any] = field(default_factory=dict)
+    timeline: tuple[str, ...] = ()
 
     def fields(self) -> dict[str, Any]:
         """Return the report for `-o json`."""
@@ -66,17 +66,7 @@ class Report:
 
 def nothing_shown(scenario: str, seed: int, why: str, repeat: str) -> Report:
     """Report a run that did not reach its first fault."""
-    return Report(
-        scenario=scenario,
-        seed=seed,
-        verdict=RunOutcome.UNDECIDED,
-        violations=(),
-        doubts=(why,),
-        repeat=repeat,
-        seconds=0.0,
-        counts={},
-        timeline=(),
-    )
+    return Report(scenario=scenario, seed=seed, verdict=RunOutcome.UNDECIDED, doubts=(why,), repeat=repeat)
 
 
 def counts_of(history: History) -> dict[str, Any]:
