@@ -41,7 +41,7 @@ from garbagetruck.storage.errors import (
     StorageRefused,
     StorageUnreachable,
 )
-from garbagetruck.storage.protocol import HistoryStorage
+from garbagetruck.storage.protocol import HistoryStorage, Storage
 from garbagetruck.storage.records import StoredSnapshot
 
 # -- Snapshots on demand -----------------------------------------------------------------------------------------------
@@ -189,23 +189,22 @@ class StorageService:
 
     async def list_snapshots(self) -> Sequence[StoredSnapshot]:
         """The snapshots of all nodes, the latest first. Raises StorageError."""
-        if not self._open:
-            raise StorageUnreachable("the storage has not been reached yet")
-        return await self._archiver.storage.snapshots.whole()
+        return await self._opened().snapshots.whole()
 
     async def read_snapshot(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
         """Its chunks, as `SnapshotStorage.read` gives them. Raises as that does."""
-        if not self._open:
-            raise StorageUnreachable("the storage has not been reached yet")
-        async with aclosing(self._archiver.storage.snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
+        async with aclosing(self._opened().snapshots.read(snapshot_id)) as chunks:  # type: ignore[type-var]  # a generator
             async for chunk in chunks:
                 yield chunk
 
     def opened_history(self) -> HistoryStorage:
         """The history, for searches. Raises StorageError."""
+        return self._opened().history
+
+    def _opened(self) -> Storage:
         if not self._open:
             raise StorageUnreachable("the storage has not been reached yet")
-        return self._archiver.storage.history
+        return self._archiver.storage
 
     @property
     def holds_cleanups(self) -> bool:
