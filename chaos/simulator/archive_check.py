@@ -6,6 +6,7 @@ committed log (I3), even if a deposed leader wrote it. Long after the last fault
 """
 
 from collections.abc import AsyncIterator, Callable
+from dataclasses import KW_ONLY, dataclass
 
 from garbagetruck.chaos.simulator.history_check import HistoryCheck
 from garbagetruck.chaos.simulator.remote_storage import at_once
@@ -25,6 +26,7 @@ from garbagetruck.storage.records import ArchivedEntry
 NOW = Point()
 
 
+@dataclass(eq=False)
 class ArchiveCheck:
     """Compares the storage with what the nodes applied.
 
@@ -32,41 +34,35 @@ class ArchiveCheck:
     nodes' digest after it, or None.
     """
 
-    def __init__(
-        self,
-        storage: MemoryStorage,
-        *,
-        known: Callable[[], int],
-        payload_at: Callable[[int], bytes | None],
-        digest_behind: Callable[[int], int | None],
-        fail: Callable[[str], None],
-    ) -> None:
-        self._storage = storage
-        self._known = known
-        self._payload_at = payload_at
-        self._digest_behind = digest_behind
-        self._fail = fail
+    storage: MemoryStorage
+    _: KW_ONLY
+    known: Callable[[], int]
+    payload_at: Callable[[int], bytes | None]
+    digest_behind: Callable[[int], int | None]
+    fail: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self._incarnation, self._compared = 1, 0
         """The entries of this incarnation were compared up to there."""
-        self.history = HistoryCheck(storage.history, fail)
+        self.history = HistoryCheck(self.storage.history, self.fail)
         self.restores = 0
         self.archived_index = 0
 
     def look(self) -> None:
         """Restore from what is there at this moment."""
         self._compare_entries()
-        source = source_of(self._storage)
+        source = source_of(self.storage)
         if source is None or source.incarnation != self._incarnation:
             return
         self.restores += 1
         furthest = max(source.archive_last_index, source.snapshot.header.index if source.snapshot is not None else 0)
         if source.last_index != furthest:
-            self._fail(f"I2: a restore gets to {source.last_index}, and the storage reaches {furthest}")
+            self.fail(f"I2: a restore gets to {source.last_index}, and the storage reaches {furthest}")
         state, succession = self._make(source)
-        known, found = self._digest_behind(source.last_index), Queries(state).digest()
+        known, found = self.digest_behind(source.last_index), Queries(state).digest()
         if known is not None and known != found:
-            self._fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
-        RestoreCheck(state, succession, self._fail).judge()
+            self.fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
+        RestoreCheck(state, succession, self.fail).judge()
 
     def began_again(self, incarnation: int, index: int) -> None:
         """The cluster was restored, and its log goes on after `index`."""
@@ -82,22 +78,22 @@ class ArchiveCheck:
         """Check the storage long after the last fault. Entries up to `known` were applied a while ago."""
         self.look()
         if self.archived_index < known:
-            self._fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
+            self.fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
 
     def _make(self, source: StoredSource) -> tuple[State, Succession]:
         """Rebuild the state as a restoring node would, and check the incarnation that follows."""
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
-        state, succession = restoring.read_former(framed(pieces_of(self._storage, source, wanted)))
+        state, succession = restoring.read_former(framed(pieces_of(self.storage, source, wanted)))
         assert succession is not None, "it is told by what it is made of"
         return state, succession
 
     def _compare_entries(self) -> None:
-        for span in at_once(self._storage.archive.spans(self._incarnation)):
-            last_index = min(span.last_index, self._known())
+        for span in at_once(self.storage.archive.spans(self._incarnation)):
+            last_index = min(span.last_index, self.known())
             for index in range(max(span.first_index, self._compared + 1), last_index + 1):
-                entry = at_once(_first(self._storage.archive.read(self._incarnation, index, index)))
-                if entry.payload != (self._payload_at(index) or b""):
-                    self._fail(f"I3: entry {index} is archived with another payload than the nodes applied")
+                entry = at_once(_first(self.storage.archive.read(self._incarnation, index, index)))
+                if entry.payload != (self.payload_at(index) or b""):
+                    self.fail(f"I3: entry {index} is archived with another payload than the nodes applied")
             self._compared = max(self._compared, last_index)
             self.archived_index = max(self.archived_index, span.last_index)
 

@@ -22,6 +22,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
 from typing import TextIO
@@ -180,6 +181,7 @@ class _Child:
         return self.process is not None and self.process.returncode is None
 
 
+@dataclass(eq=False)
 class Supervisor:
     """Runs one planned cluster. Call `run` once.
 
@@ -187,27 +189,18 @@ class Supervisor:
     goes to `err` before the line `ready`. `refresh` is called regularly from then on, and may raise `OSError`.
     """
 
-    def __init__(
-        self,
-        cluster: LocalCluster,
-        *,
-        restart: bool,
-        ready_s_max: float,
-        out: TextIO,
-        err: TextIO,
-        command: Callable[[LocalNode], Sequence[str]] = serve_command,
-        greeting: str = "",
-        refresh: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._cluster = cluster
-        self._command = command
-        self._greeting = greeting
-        self._refresh = refresh
-        self._restart = restart
-        self._ready_s_max = ready_s_max
-        self._out = out
-        self._err = err
-        self._children = {node.id: _Child(node) for node in cluster.nodes if not layout.was_removed(node)}
+    cluster: LocalCluster
+    _: KW_ONLY
+    restart: bool
+    ready_s_max: float
+    out: TextIO
+    err: TextIO
+    command: Callable[[LocalNode], Sequence[str]] = serve_command
+    greeting: str = ""
+    refresh: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._children = {node.id: _Child(node) for node in self.cluster.nodes if not layout.was_removed(node)}
         self._stop = asyncio.Event()
         self._kill = asyncio.Event()
         self._announced = False
@@ -234,7 +227,7 @@ class Supervisor:
                 self._announce()
             while not self._stop.is_set():
                 with contextlib.suppress(OSError):  # as while an editor replaces the file
-                    self._refresh()
+                    self.refresh()
                 await self._pause(REFRESH_S)
             return EXIT_DONE
         finally:
@@ -261,7 +254,7 @@ class Supervisor:
                 return
             with node.log.open("ab") as log:
                 child.process = await asyncio.create_subprocess_exec(
-                    *self._command(node),
+                    *self.command(node),
                     *(["--bootstrap"] if bootstrap else []),
                     stdin=asyncio.subprocess.DEVNULL,
                     env=node_environment(os.environ),
@@ -279,15 +272,15 @@ class Supervisor:
         while missing and not self._stop.is_set():
             for node_id in list(missing):
                 child = self._children.get(node_id)
-                if child is not None and not (child.running or self._restart or layout.was_removed(child.node)):
+                if child is not None and not (child.running or self.restart or layout.was_removed(child.node)):
                     return f"{_how_it_ended(child)}\n{_tail(child.node)}"
                 missing[node_id] = "" if child is None else await _why_not_ready(child.node)
                 if not missing[node_id]:
                     del missing[node_id]
             reasons = "; ".join(f"{node_id}: {why}" for node_id, why in missing.items())
-            if missing and time_s() - began_s > self._ready_s_max:
+            if missing and time_s() - began_s > self.ready_s_max:
                 tails = "\n".join(_tail(self._children[node_id].node) for node_id in missing)
-                return f"not ready after {self._ready_s_max:.0f} s: {reasons}\n{tails}"
+                return f"not ready after {self.ready_s_max:.0f} s: {reasons}\n{tails}"
             if missing and time_s() - reported_s > WAITING_REPORT_S:
                 reported_s = time_s()
                 self._report(f"waiting for {reasons}")
@@ -296,20 +289,20 @@ class Supervisor:
         return ""
 
     def _announce(self) -> None:
-        layout.announce(self._cluster, self._pids())
+        layout.announce(self.cluster, self._pids())
         self._announced = True
         nodes = [child.node for child in self._children.values()]
         line = (
-            f"ready {len(nodes)} nodes of cluster {self._cluster.cluster_id};"
+            f"ready {len(nodes)} nodes of cluster {self.cluster.cluster_id};"
             f" endpoints {','.join(node.api for node in nodes)}; dashboard http://{nodes[0].http}/"
         )
         if nodes[0].tls:
             tokens, certificates = (",".join(node.tls[name] for node in nodes) for name in nodes[0].tls)
-            files = self._cluster.folder / layout.TLS_FOLDER
+            files = self.cluster.folder / layout.TLS_FOLDER
             self._report(f"TLS with tokens at {tokens}, with client certificates at {certificates}; files in {files}")
-        if self._greeting:
-            self._report(self._greeting)
-        print(line, file=self._out, flush=True)
+        if self.greeting:
+            self._report(self.greeting)
+        print(line, file=self.out, flush=True)
 
     async def _watch(self, child: _Child) -> None:
         """Report when a node exits. With `restart`, start it again, with a backoff while it keeps failing."""
@@ -323,7 +316,7 @@ class Supervisor:
                 del self._children[child.node.id]
                 self._report(f"{child.node.id} was removed from the cluster; the others go on without it")
                 return
-            if not self._restart:
+            if not self.restart:
                 if not self._announced:
                     return  # `_until_ready` reports it
                 self._report(
@@ -337,7 +330,7 @@ class Supervisor:
             await self._pause(delay_s)
             await self._start(child, bootstrap=self._needs_bootstrap(child.node))
             if self._announced:
-                layout.announce(self._cluster, self._pids())
+                layout.announce(self.cluster, self._pids())
 
     def _needs_bootstrap(self, node: LocalNode) -> bool:
         """Whether a restart must bootstrap the node: it has no identity yet, and the cluster was never ready.
@@ -389,7 +382,7 @@ class Supervisor:
 
     def _report(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may be closed, and the nodes must still be stopped
-            print(_for_terminal(text), file=self._err, flush=True)
+            print(_for_terminal(text), file=self.err, flush=True)
 
 
 def _for_terminal(text: str) -> str:

@@ -16,7 +16,7 @@ import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import structlog
 from typing_extensions import override
@@ -251,31 +251,24 @@ COPY_CHECK_ONE_IN = 3
 """Once in this many rounds, peers are asked even with a leader, to detect a copied folder (`PeerRuns`)."""
 
 
+@dataclass(kw_only=True, eq=False)
 class MemberFinder:
     """Asks the `connected` peers for addresses while no leader is known. Runs on the node's main loop.
 
     A node that was down while members changed has an outdated address book.
     """
 
-    def __init__(
-        self,
-        *,
-        status: Callable[[], LogStatus],
-        connected: Callable[[], Iterable[str]],
-        peers: PeerMesh,
-        directory: MemberDirectory,
-    ) -> None:
-        self._status = status
-        self._connected = connected
-        self._peers = peers
-        self._directory = directory
+    status: Callable[[], LogStatus]
+    connected: Callable[[], Iterable[str]]
+    peers: PeerMesh
+    directory: MemberDirectory
 
     async def run(self) -> None:
         """Run until cancelled. Raises `CopyServed`."""
         for number in itertools.count(1):
             await asyncio.sleep(ASK_EVERY_S)
             self.look(elsewhere=number % ELSEWHERE_ONE_IN == 0)
-            if self._status().leader is None or number % COPY_CHECK_ONE_IN == 0:
+            if self.status().leader is None or number % COPY_CHECK_ONE_IN == 0:
                 await self.ask()
 
     def look(self, *, elsewhere: bool) -> None:
@@ -284,22 +277,22 @@ class MemberFinder:
         A member found at its configured address keeps it while connected. Its known address may be unusable, and
         switching would end the connection.
         """
-        connected = self._status().connected & {*self._connected()}
-        found = self._directory.elsewhere & connected
-        missing = {each.id for each in self._directory.places} - connected
-        self._directory.look_elsewhere(found | missing if elsewhere else found)
+        connected = self.status().connected & {*self.connected()}
+        found = self.directory.elsewhere & connected
+        missing = {each.id for each in self.directory.places} - connected
+        self.directory.look_elsewhere(found | missing if elsewhere else found)
 
     async def ask(self) -> None:
         """Ask each connected peer once, and skip those that time out. Raises `CopyServed`."""
-        for node_id in sorted(self._connected()):
+        for node_id in sorted(self.connected()):
             try:
                 async with asyncio.timeout(ANSWER_S_MAX):
-                    answer = await self._peers.ask_status(node_id)
+                    answer = await self.peers.ask_status(node_id)
             except (PeerUnreachable, TimeoutError):
                 continue
             if answer.is_second:
                 raise CopyServed(f"{node_id} sees another process with this disk id")
-            self._directory.hear([MemberAddresses(*each) for each in answer.places])
+            self.directory.hear([MemberAddresses(*each) for each in answer.places])
 
 
 def known_places(places: Iterable[MemberAddresses]) -> tuple[WireAddresses, ...]:

@@ -11,6 +11,7 @@ Must not know: how Raft changes its voters, or who asked for the change.
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import structlog
 from msgspec.structs import replace
@@ -52,28 +53,21 @@ REMOVAL_POLL_S = 0.1
 _log = structlog.get_logger(__name__)
 
 
+@dataclass(kw_only=True, eq=False)
 class MembershipDriver(LeadershipObserver, ApplyListener):
     """Runs on the node's main loop, only while this node leads. `on_fatal` ends the node when it dies of a bug."""
 
-    def __init__(
-        self,
-        *,
-        node_id: str,
-        log: ReplicatedLog,
-        machine: Machine,
-        queue: CommitQueue,
-        leadership: Leadership,
-        peers: PeerMesh,
-        on_fatal: Callable[[BaseException], None],
-    ) -> None:
-        self._node_id = node_id
-        self._log = log
-        self._machine = machine
-        self._queue = queue
-        self._leadership = leadership
-        self._peers = peers
-        self._driving = Tasks(on_fatal)
-        self._transfers = Tasks(on_fatal)
+    node_id: str
+    log: ReplicatedLog
+    machine: Machine
+    queue: CommitQueue
+    leadership: Leadership
+    peers: PeerMesh
+    on_fatal: Callable[[BaseException], None]
+
+    def __post_init__(self) -> None:
+        self._driving = Tasks(self.on_fatal)
+        self._transfers = Tasks(self.on_fatal)
         self._transfer_pauses = Backoff(PAUSE_S_MIN, TRANSFER_PAUSE_S_MAX)
         self._woken = asyncio.Event()
         self._seen: tuple[object, ...] = ()
@@ -105,8 +99,8 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
     def on_progress(self) -> None:
         if not self._driving:
             return
-        status = self._log.status
-        seen = (self._machine.members(), status.voters, status.connected)
+        status = self.log.status
+        seen = (self.machine.members(), status.voters, status.connected)
         if seen != self._seen:
             self._seen = seen
             self._woken.set()
@@ -134,11 +128,11 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
 
     def _changing_member(self) -> MemberRecord | None:
         """The member that is joining or leaving. The machine allows only one."""
-        return next((each for each in self._machine.members() if each.role is not MemberRole.VOTER), None)
+        return next((each for each in self.machine.members() if each.role is not MemberRole.VOTER), None)
 
     async def _advance(self, member: MemberRecord, epoch: int) -> str:
         """Take the next step for `member`. Returns why it failed, or an empty string."""
-        votes = member.id in self._log.status.voters
+        votes = member.id in self.log.status.voters
         try:
             if member.role is MemberRole.LEARNER:
                 if not votes:
@@ -149,9 +143,9 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
                 await self._seal(epoch)
                 await self._await_removal_applied(member)
                 return await self._complete_record(member)
-            if member.id == self._node_id:
+            if member.id == self.node_id:
                 return await self._hand_over()
-            await self._log.change_voters(RemoveVoter(member.id), term=epoch)
+            await self.log.change_voters(RemoveVoter(member.id), term=epoch)
         except ChangeRefused as error:
             return error.reason
         except (ChangeUnknown, NotLeader, LogStopped, OperatingError) as error:
@@ -161,17 +155,17 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
     async def _promote(self, member: MemberRecord, epoch: int) -> str:
         if not member.disk_id or not member.version:
             return "no node has come under this name yet; unless it runs, start it with `garbagetruck serve --join`"
-        level = self._machine.feature_level
+        level = self.machine.feature_level
         if own_level(member) < level:
             return f"it has feature level {own_level(member)}, and the cluster {level}: start it with a newer version"
-        if member.id not in self._log.status.connected:
-            return f"it is not connected to the leader, {self._node_id}; only its disk {member.disk_id} is admitted"
-        await self._log.change_voters(AddVoter(member.id, member.disk_id), term=epoch)
+        if member.id not in self.log.status.connected:
+            return f"it is not connected to the leader, {self.node_id}; only its disk {member.disk_id} is admitted"
+        await self.log.change_voters(AddVoter(member.id, member.disk_id), term=epoch)
         return ""
 
     async def _complete_record(self, member: MemberRecord) -> str:
         operation = SettleMember(member.id, "voter" if member.role is MemberRole.LEARNER else "gone")
-        (outcome,) = await self._queue.submit((operation,), timeout_s=SETTLE_TIMEOUT_S)
+        (outcome,) = await self.queue.submit((operation,), timeout_s=SETTLE_TIMEOUT_S)
         if isinstance(outcome, Refused):
             return outcome.message
         _log.info("member_settled", member=member.id, settled=operation.settled)
@@ -183,15 +177,15 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         Once the record is complete, a removed member may exit, or an old voter may be lost. Every leader seals first,
         because it cannot know how far its predecessor came or what other nodes have stored.
         """
-        await self._log.change_voters(SealVoters(), term=epoch)
+        await self.log.change_voters(SealVoters(), term=epoch)
 
     async def _await_removal_applied(self, member: MemberRecord) -> None:
         """Wait briefly for a node to apply its removal, before it is disconnected."""
-        index = self._log.status.commit_index
+        index = self.log.status.commit_index
         try:
             async with asyncio.timeout(REMOVAL_APPLIED_S_MAX):
                 while True:
-                    heard = await self._peers.ask_status(member.id)
+                    heard = await self.peers.ask_status(member.id)
                     if heard.applied_index >= index:
                         return
                     await asyncio.sleep(REMOVAL_POLL_S)
@@ -206,7 +200,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
     async def _transfer(self) -> None:
         try:
             await asyncio.sleep(self._transfer_pauses.next_s())
-            await self._leadership.transfer("")
+            await self.leadership.transfer("")
             self._transfer_pauses.reset()
         except TransferFailed as error:
             _log.warning("leader_cannot_leave", reason=str(error))
