@@ -32,7 +32,7 @@ from garbagetruck.chaos.processes.vault import Vault
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
-from garbagetruck.cluster.local.supervisor import node_environment
+from garbagetruck.cluster.local.supervisor import node_environment, start_logged
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.v1 import cluster_pb2
 
@@ -298,18 +298,9 @@ class Cluster:
         node = self.nodes[node_id]
         assert not node.alive, f"{node_id} runs already"
         level = {} if node.feature_level is None else {LEVEL_VARIABLE: str(node.feature_level)}
-        with node.log.open("ab") as log:
-            node.process = await asyncio.create_subprocess_exec(
-                *(("sh", "-c", f'{node.prelude} && exec "$@"', "sh") if node.prelude else ()),
-                *command_of(self.folder, node_id, self.plug_ins, node.config),
-                *flags,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                # Ctrl-C in the terminal must reach only this process.
-                start_new_session=True,
-                env=node_environment(os.environ) | level,
-            )
+        shell = ("sh", "-c", f'{node.prelude} && exec "$@"', "sh") if node.prelude else ()
+        command = (*shell, *command_of(self.folder, node_id, self.plug_ins, node.config), *flags)
+        node.process = await start_logged(command, node.log, node_environment(os.environ) | level)
 
     async def kill(self, node_ids: Iterable[str]) -> None:
         """End nodes as `kill -9` does, all before any is waited for."""

@@ -24,7 +24,7 @@ from garbagetruck.chaos.processes.cluster import (
 from garbagetruck.chaos.processes.orders import command_of
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
-from garbagetruck.cluster.local.supervisor import node_environment
+from garbagetruck.cluster.local.supervisor import node_environment, start_logged
 from garbagetruck.v1 import cluster_pb2
 
 ID = "r1"
@@ -59,15 +59,8 @@ class RestoredCluster:
         places = {part: f"127.0.0.1:{base_port + offset + 1}" for part, offset in OFFSETS.items()}
         config = self._configure(places)
         await self._restore(config)
-        with self.log.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *command_of(self._folder, ID, self._old.plug_ins, config),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                env=node_environment(os.environ),
-            )
+        command = command_of(self._folder, ID, self._old.plug_ins, config)
+        self._process = await start_logged(command, self.log, node_environment(os.environ))
         self._channel = grpc.aio.insecure_channel(places["api"], options=CHANNEL_OPTIONS)
         try:
             async with asyncio.timeout(READY_TIMEOUT_S):

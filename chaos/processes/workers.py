@@ -16,6 +16,7 @@ from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.processes.proxy import Wire
 from garbagetruck.chaos.processes.waiting import within
 from garbagetruck.chaos.processes.worker import PROXIES, READY
+from garbagetruck.cluster.local.supervisor import start_logged
 
 _BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "
 FUNCTION = _BEGINNING + "worker.run_function(*sys.argv[1:])"
@@ -49,16 +50,9 @@ class WorkerProcess:
             await wire.open(HOST, 0)
         proxies = {address: wire.address for address, wire in zip(self._endpoints, self.wires, strict=True)}
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
-        with self._log.open("ab") as log:
-            self.process = await asyncio.create_subprocess_exec(
-                *python(),
-                *("-c", program, self._orders_path, handler, root),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                env=environment | {"GARBAGETRUCK_ENDPOINTS": ",".join(proxies), PROXIES: json.dumps(proxies)},
-            )
+        environment |= {"GARBAGETRUCK_ENDPOINTS": ",".join(proxies), PROXIES: json.dumps(proxies)}
+        command = (*python(), "-c", program, str(self._orders_path), handler, str(root))
+        self.process = await start_logged(command, self._log, environment)
         await within(
             READY_TIMEOUT_S, lambda: READY in self.orders.effects() or self.exit_code is not None, poll_s=POLL_S
         )

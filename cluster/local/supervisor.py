@@ -167,6 +167,17 @@ def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environ.items() if name not in decided}
 
 
+async def start_logged(command: Sequence[str], log: Path, env: Mapping[str, str]) -> asyncio.subprocess.Process:
+    """Start a process whose output is added to `log`.
+
+    Ctrl-C in the terminal reaches only this process, which can then stop its children one after the other.
+    """
+    with log.open("ab") as output:
+        return await asyncio.create_subprocess_exec(
+            *command, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, env=env
+        )
+
+
 class _Child:
     """One node's process, as far as this supervisor started it."""
 
@@ -252,17 +263,8 @@ class Supervisor:
         async with child.starting:
             if self._stop.is_set():
                 return
-            with node.log.open("ab") as log:
-                child.process = await asyncio.create_subprocess_exec(
-                    *self.command(node),
-                    *(["--bootstrap"] if bootstrap else []),
-                    stdin=asyncio.subprocess.DEVNULL,
-                    env=node_environment(os.environ),
-                    stdout=log,
-                    stderr=log,
-                    # Ctrl-C in the terminal is for the supervisor, which then stops the nodes one after the other.
-                    start_new_session=True,
-                )
+            command = (*self.command(node), *(["--bootstrap"] if bootstrap else []))
+            child.process = await start_logged(command, node.log, node_environment(os.environ))
 
     async def _until_ready(self) -> str:
         """Wait until every node serves or a signal arrives. Returns the reason for a failure, or else ""."""
