@@ -57,6 +57,8 @@ RESPONSE_BYTES_MAX = 4 * 1024 * 1024 - 1_024
 """What a client with gRPC's defaults receives, less the header. Without labels, a thousand results always fit."""
 NO_ID = "-"
 """Stands in for a denied id, so that the others keep their positions. No lease or session has it."""
+UNNOTICED_GRACE_MS = 2_000
+"""A program that asks for less than a namespace's default means "at once", and gets that nearly enough."""
 USE_SESSION = "use a session of this holder"
 
 Acquiring = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
@@ -534,7 +536,7 @@ def _grace_warning(request: Acquiring, namespace: Namespace) -> str:
     flag, least_ms = "--grace-min", namespace.cleanup.grace_ms_min
     if request.drawn and namespace.scratch_grace_ms is not None:
         flag, least_ms = "--scratch-grace", namespace.scratch_grace_ms
-    if request.grace_ms >= least_ms:
+    if least_ms <= max(request.grace_ms, UNNOTICED_GRACE_MS):
         return ""
     asked, least = format_duration(request.grace_ms), format_duration(least_ms)
     why = f"namespace {namespace.name} waits at least {least}; only `namespace set {flag}` shortens that"

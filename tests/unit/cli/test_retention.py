@@ -64,6 +64,8 @@ async def test_namespace_set_says_what_a_grace_changes(api):
 
 
 async def test_command_warns_of_a_grace_without_effect(api):
+    await output_of(api, "namespace set --grace-min 2s")
+    assert "Warning" not in await output_of(api, "lease acquire c --ttl 1m --grace 0s")
     await output_of(api, "namespace set --grace-min 17m")
     assert "Warning: the grace of 0s has no effect" in await output_of(api, "lease acquire a --ttl 1m --grace 0s")
     assert "Warning" not in await output_of(api, "lease acquire b --ttl 1m --grace 17m")
