@@ -114,6 +114,10 @@ class FolderCommand(WrappedCommand):
             _kill_orphans()
         if 0 < code < guardian.NOT_EXECUTABLE and not self._loss:
             self._warnings.after_failure(self._exit_uid)
+        if code > guardian.SIGNAL_BASE and not self._loss:  # a second lease gives a killed job the long grace
+            with suppress(GarbageTruckError, OSError):
+                async with self.truck.use(self._block):
+                    pass
         try:
             await self._block.__aexit__(None, None, None)
         except GarbageTruckError as error:

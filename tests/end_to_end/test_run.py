@@ -130,6 +130,17 @@ def test_folder_is_private_and_goes(bench, cluster):
 
 
 @long
+def test_i1_only_a_command_that_has_finished_gets_the_scratch_grace(bench):
+    bench.cli("namespace set jobs --grace-min 1h --scratch-grace 0")
+    killed, failed = (
+        Path(bench.run("-n", "jobs", "sh", "-c", f"echo $TMPDIR; {end}")[1].strip()) for end in ("kill -9 $$", "exit 3")
+    )
+    until(lambda: not failed.exists())
+    left = bench.cli.json(f"resource get {killed} -n jobs")
+    assert (left["grace_ms"], left["labels"]["program"].partition(":")[2], killed.exists()) == (3_600_000, "sh", True)
+
+
+@long
 def test_i15_daemon_holds_the_folder(bench):
     running = bench.start(f"echo $$ > first; {DAEMON} exit 3")
     until(lambda: has_exited(int((bench.home / "first").read_text())))
