@@ -24,6 +24,7 @@ from garbagetruck.cluster.machine.model import (
     AnswerKind,
     CleanupOutcome,
     CleanupSpec,
+    EndReason,
     Event,
     EventType,
     HandlerAnswer,
@@ -481,16 +482,19 @@ def _kept_ms(told: Story, view: ReadView) -> int:
 def _cause(told: Story, conjunction: str) -> str:
     """A clause that says what ended the resource's use. It is empty if that is no longer remembered."""
     last = told.ended_leases[-1] if told.ended_leases else None
-    for each in reversed(told.events):
-        if each.type is EventType.GRACE_ENDED and each.at_ms >= (last.ended_ms if last else 0):
-            return f", {conjunction} {each.holder or 'an operator'} ordered its cleanup ({each.detail})"
+    order = next((each for each in reversed(told.events) if each.type is EventType.GRACE_ENDED), None)
+    ordered = order and f"{order.holder or 'an operator'} ordered its cleanup ({order.detail})"
+    if order and order.at_ms >= (last.ended_ms if last else 0):
+        return f", {conjunction} {ordered}"
     if last is None:
         return ""
+    if last.end_reason == EndReason.SESSION_CLOSED.value:  # its holder may have done that, or an operator
+        return f", {conjunction} the session of {last.holder} was closed"
     details = {each.lease_id: each.detail for each in told.events if each.type is EventType.LEASE_RELEASED}
     how = "expired" if last.state is LeaseState.EXPIRED else "was released"
     by = details.get(last.id, "").removeprefix(last.end_reason)
     lease = "its ticket" if last.kind == TICKET else f"the lease of {last.holder}"
-    return f", {conjunction} {lease} {how}{by}"
+    return f", {conjunction} {lease} {how}{by}{f' after {ordered}' if ordered else ''}"
 
 
 def _since(at_ms: int, view: ReadView) -> str:
