@@ -155,7 +155,9 @@ def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms
     if (known := call(invocation, lambda truck: _if_there(truck, name))) is None:
         return []
     old_ms, old_scratch_ms = known.cleanup.grace_ms_min or 0, known.cleanup.scratch_grace_ms
-    scratch = ("scratch grace", old_ms if old_scratch_ms is None else old_scratch_ms, scratch_ms)
+    new_ms = old_ms if grace_ms is None else grace_ms
+    was_ms = old_ms if old_scratch_ms is None else min(old_scratch_ms, old_ms)
+    scratch = ("scratch grace", was_ms, scratch_ms and min(scratch_ms, new_ms))
     changes = [(what, old, new) for what, old, new in (("grace", old_ms, grace_ms), scratch) if new is not None]
     effects = [
         f"The {what} of {known.name} changes from {format_duration(old)} to {format_duration(new)}."
@@ -166,7 +168,9 @@ def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms
         effects.append(f"Up to {counted(known.usage.orphaned, 'orphan')} may be cleaned at once.")
         if can_ask():
             invocation.confirm(" ".join(effects))
-    if old_scratch_ms is not None and scratch_ms is None and (grace_ms or 0) > old_ms:
+    if (scratch_ms or 0) > new_ms:
+        effects.append(f"A scratch grace only shortens the grace, which is {format_duration(new_ms)}.")
+    if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
         again = advised(invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name)
         effects.append(f"That unsets its scratch grace, so finished scratch waits as long. {again} sets it again.")
     return effects

@@ -534,7 +534,7 @@ def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: O
 
 def _grace_warning(request: Acquiring, namespace: Namespace) -> str:
     flag, least_ms = "--grace-min", namespace.cleanup.grace_ms_min
-    if request.drawn and namespace.scratch_grace_ms is not None:
+    if request.drawn and namespace.scratch_grace_ms is not None and namespace.scratch_grace_ms < least_ms:
         flag, least_ms = "--scratch-grace", namespace.scratch_grace_ms
     if least_ms <= max(request.grace_ms, UNNOTICED_GRACE_MS):
         return ""

@@ -669,7 +669,7 @@ class State:
             return resource.grace_ms
         namespace = self.namespaces.rows[resource.namespace]
         if namespace.scratch_grace_ms is not None and self._is_finished_scratch(resource):
-            return max(resource.grace_ms, namespace.scratch_grace_ms)
+            return max(resource.grace_ms, min(namespace.scratch_grace_ms, namespace.cleanup.grace_ms_min))
         return max(resource.grace_ms, namespace.cleanup.grace_ms_min)
 
     def _is_finished_scratch(self, resource: Resource) -> bool:

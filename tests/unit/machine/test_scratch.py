@@ -131,6 +131,14 @@ def test_raising_the_grace_unsets_it_also_for_what_is_due(log):
     assert grace_ms(log) == 60_000
 
 
+def test_it_never_lengthens_the_grace_so_a_raise_never_shortens_one(log):
+    log.release(lease(log))
+    setting(log, grace_ms=1_000)
+    assert grace_ms(log) == 1_000
+    setting(log, grace_ms=2_000)
+    assert grace_ms(log) == 2_000
+
+
 def test_it_is_unset_by_default_and_has_bounds(log):
     log.settings("other")
     assert log.machine.namespace("other").scratch_grace_ms is None
