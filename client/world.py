@@ -14,8 +14,8 @@ import secrets
 import socket
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -45,8 +45,8 @@ class World:
     keeps a simulation deterministic."""
     new_secret: Callable[[int], bytes] = secrets.token_bytes
     """So many unguessable bytes, for the names of temporary things and for tickets."""
-    program: str = ""
-    """Its user and its name. They label the blocks that have no labels, since all blocks of a host share one holder."""
+    labels: Mapping[str, str] = field(default_factory=dict)
+    """For the blocks that have none. They name the program, since all blocks of a host share one holder."""
 
 
 def boottime_ns() -> int:
@@ -109,16 +109,19 @@ def _user() -> str:
         return str(os.getuid())
 
 
+def program_labels(script: str) -> dict[str, str]:
+    name = Path(script.removesuffix("__main__.py")).name
+    return {"program": re.sub(r"[^!-~]", "_", f"{_user()}:{name}")[:PROGRAM_CHARACTERS_MAX]}
+
+
 def real_world() -> World:
     """Use the system's clock and randomness, and a thread of the client's own."""
     # A counter, because `uuid4` releases the GIL for each id. A forked child inherits the prefix, not the pid.
     prefix, numbers = secrets.token_urlsafe(15), itertools.count()
-    script = Path(*sys.argv[:1])
-    program = f"{_user()}:{script.parent.name if script.name == '__main__.py' else script.name}"
     return World(
         boottime_ns,
         random.Random(),
         lambda: f"{prefix}-{os.getpid():x}-{next(numbers):x}",
         own_thread=True,
-        program=re.sub(r"[^!-~]", "_", program)[:PROGRAM_CHARACTERS_MAX],
+        labels=program_labels(str((sys.argv or [""])[0])),
     )

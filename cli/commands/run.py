@@ -36,7 +36,9 @@ def run(  # typer reads flags from parameters
     lost.
     """
     from garbagetruck.cli.processes.run import run_in_folder
+    from garbagetruck.client.world import program_labels
 
     parent = (os.environ.get("GARBAGETRUCK_DIR") or None) if dir is None else dir
     grace_s = None if grace is None else grace / 1_000
-    raise typer.Exit(run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=read_labels(label)))
+    labels = read_labels(label) or program_labels(argv[0])
+    raise typer.Exit(run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=labels))

@@ -18,6 +18,7 @@ const HOST_FORM = /^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}$/;
 const BOOT_ID = "/proc/sys/kernel/random/boot_id";
 const UTS_NAMESPACE = "/proc/self/ns/uts";
 const NAMELESS = /^(|\(none\)|localhost[46]?|ip6-localhost)(\..*)?$/i;
+const PROGRAM_CHARACTERS_MAX = 64;
 const FILE_BYTES_MAX = 64 * 1024;
 
 function hostId(root) {
@@ -98,4 +99,11 @@ function userName() {
   }
 }
 
-module.exports = { userName, HOST_FILE, ensureHostId, holderHost, hostId, machineOf };
+let program;
+/** The labels of a block. Without others they name the program, since all blocks of a host share one holder. */
+function labelsOrProgram(labels) {
+  program ??= `${userName()}:${path.basename(process.argv[1] ?? "")}`.replace(/[^!-~]/g, "_");
+  return Object.keys(labels ?? {}).length ? labels : { program: program.slice(0, PROGRAM_CHARACTERS_MAX) };
+}
+
+module.exports = { HOST_FILE, ensureHostId, holderHost, hostId, labelsOrProgram, machineOf, userName };

@@ -1,7 +1,8 @@
 // The steps of `keepAs`. A program that is killed between any two leaves the old or the new content at the name.
 // It agrees with client/temporary/keep_as.py and results.py.
 //
-// 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
+// 1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it. From another mount, the
+//    keep waits for the copy, which may find no room or no folder there.
 // 2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
 //    `tempFile`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
 //
@@ -64,7 +65,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   const isInReach = isNear || (!isFolder && place.root && (await isFolderNear(place.root, destination)));
   if (!isInReach) throw otherMount(source, destination);
   await checkDestination(destination, isFolder);
-  const isAlone = (await block.isAlone(timeoutMs)) && isNear && !(await fs.lstat(source)).isSymbolicLink();
+  const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
   if (isFolder && !isAlone) throw sharedFolder(source);
   const file = await block.leasing.thread.run("fileBeingWritten", [source]);
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
@@ -72,15 +73,19 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   if (broken) throw invalid("keepAs", broken);
   const named = await places.spelledLike(place, typed);
   if (block.place.root && !place.root) named.mountPoint = ""; // then it is on the same mount, which hides no root
-  const kept = await block.leasing.keep({ place: named, isDestination: true }, timeoutMs);
-  const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
-  const problem = foreign || (await places.sightProblem(kept.place, place));
-  if (problem) throw invalid("path", problem);
+  const record = async () => {
+    const kept = await block.leasing.keep({ place: named, isDestination: true, labels: block.terms.labels }, timeoutMs);
+    const foreign = await places.clusterProblem(kept.place, kept.header.clusterId);
+    const problem = foreign || (await places.sightProblem(kept.place, place));
+    if (problem) throw invalid("path", problem);
+  };
+  if (!isNear) return copy(block, place, place.root, { mode, timeoutMs, record });
+  await record();
   if (isAlone) await prepare(source, source, destination, mode);
   // The disk may take long, so the cluster is asked again right before the rename.
   if (isAlone && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
   else if (isFolder) throw sharedFolder(source);
-  else await copy(block, place, isNear ? process.env.GARBAGETRUCK_DIR : place.root, mode, timeoutMs);
+  else await copy(block, place, process.env.GARBAGETRUCK_DIR, { mode, timeoutMs });
 }
 
 async function checkDestination(destination, isFolder) {
@@ -152,7 +157,7 @@ async function canRename(...files) {
  * Into the first folder on the destination's mount in which this program may make a `tempFile`. `usual` is a root, or
  * the default. The copy's resource outlasts its rename, so in the destination's folder it would block its erasure.
  */
-async function copy(block, place, usual, mode, timeoutMs) {
+async function copy(block, place, usual, { mode, timeoutMs, record }) {
   const { leasing, place: own } = block;
   const [source, destination] = [own, place].map(locationOf);
   const inRoots = [place.root && path.dirname(destination), own.root && path.dirname(source), own.root];
@@ -160,7 +165,7 @@ async function copy(block, place, usual, mode, timeoutMs) {
   for (const dir of new Set([usual, ...inRoots.filter(Boolean)])) {
     if (dir && !(await isFolderNear(dir, destination))) continue;
     // The ticket admits the copy past alarms and quotas.
-    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [], ticket: block.ticket, isCopy: true };
+    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [], ticket: block.ticket, isKeptAs: true };
     try {
       const make = () => leasing.make(inner, dir, { prefix: ".", isFolder: false });
       const made = await leasing.patiently(make, timeoutMs).catch((error) => {
@@ -172,8 +177,10 @@ async function copy(block, place, usual, mode, timeoutMs) {
       if (!file || !(await canRename(file, destination))) continue;
       await pipeline(createReadStream(source), createWriteStream(file, { flags: "r+" })); // which creates no file
       await prepare(file, source, destination, mode);
+      await record?.();
       return await rename(block, file, place);
     } finally {
+      if (inner.place) await fs.unlink(locationOf(inner.place)).catch(() => {}); // a failed copy may fill the disk
       await leasing.end(inner).catch(() => {}); // a file that got its name does not depend on that lease any more
     }
   }
@@ -232,7 +239,7 @@ async function rename(block, result, place, renamedTo) {
     if (error.code === "EXDEV") throw otherMount(result, destination);
     throw error.code === "ENOTEMPTY" ? taken(destination) : error;
   });
-  if (renamedTo) block.renamedTo = renamedTo;
+  if (renamedTo) Object.assign(block, { renamedTo, isKeptAs: Boolean(place.root) });
   if (isReadOnly) await fs.chmod(destination, own.mode);
   const folders = places.upwards(path.dirname(destination)).filter((each) => each.length >= present.length);
   for (const each of folders) await sync(each).catch(ignoring(...NOT_ALLOWED)); // it may allow writing, but not reading

@@ -8,7 +8,6 @@ const { randomInt } = require("node:crypto");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
-const { userName } = require("./host");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
 const { shared } = require("./sharing");
@@ -18,7 +17,6 @@ const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
 const LOOK_UPS_MAX = 3; // for an owner that changes between the look and the acquire
 const WARNINGS_REMEMBERED_MAX = 1024;
-const PROGRAM_CHARACTERS_MAX = 64;
 const KEEP_LEVEL = 10;
 const RETRY_MS_MAX = 1000;
 const NO_OUTAGE = /^(HANDLER_DISABLED|OWNER_UNKNOWN)$/; // the cluster answers, so waiting may never end
@@ -33,14 +31,7 @@ const KEEP_TOO_OLD = "keepAs, and keep() without a lease, need version 0.5 on ev
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
 /** Its methods note in a `block` the `leases` that they take, also if they fail afterwards, and its owner's `lease`. */
-/** It labels the blocks that have no labels, since all blocks of a host share one holder. */
-function programName() {
-  const name = `${userName()}:${path.basename(process.argv[1] ?? "")}`;
-  return name.replace(/[^!-~]/g, "_").slice(0, PROGRAM_CHARACTERS_MAX);
-}
-
 class Leasing {
-  #program;
   /** The answers of FindFolder, each with the place that was `asked` for, and the promise of its new files' `owner`. */
   #folders = new Map();
   #findFolder = shared(async (key, location, forFolders) => {
@@ -105,8 +96,8 @@ class Leasing {
   }
 
   /** Keep a thing without a lease. The answer has its place as the nodes spell it. */
-  async keep({ place, ticket, isDestination }, timeoutMs) {
-    const request = { ...(ticket ? { ticket } : { place }), isDestination };
+  async keep({ place, ticket, ...more }, timeoutMs) {
+    const request = { ...(ticket ? { ticket } : { place }), ...more };
     const send = (holder) => this.call("Keep", { ...request, holder }, timeoutMs);
     const answer = await this.patiently(() => this.thread.run("temporaryHolder").then(send), timeoutMs);
     const repetition = { place, ticket, earlierToken: answer.token };
@@ -243,7 +234,6 @@ class Leasing {
 
   async #acquire(block, resource, fields) {
     const { ttlMs, ...terms } = block.terms;
-    if (!Object.keys(terms.labels ?? {}).length) terms.labels = { program: (this.#program ??= programName()) };
     for (const isLast of [false, true]) {
       const { opened, blocks } = this.#sessions.get(ttlMs) ?? this.#open(ttlMs, fields.ticket);
       let session;
@@ -277,8 +267,8 @@ class Leasing {
     this.blocks.delete(block);
     const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
-    const keptAs = Boolean(block.isCopy || block.renamedTo);
-    const end = (each) => leave(each, isMoved && each === block.lease ? { movedAway: true, keptAs } : {});
+    const moved = { movedAway: isMoved, keptAs: block.isKeptAs };
+    const end = (each) => leave(each, each === block.lease ? moved : {});
     const results = await Promise.allSettled(held.map(end));
     this.#sessions.get(block.terms.ttlMs)?.blocks.delete(block);
     for (const result of results) if (result.status === "rejected") throw result.reason;

@@ -14,6 +14,7 @@ const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments"
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
 const { keepAs, linkProblem } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
+const { labelsOrProgram } = require("./host");
 const { BUCKET_SCHEME, isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
 const { emitWarning } = require("./text");
 
@@ -95,7 +96,7 @@ class Block {
   #takingBack = [];
 
   constructor(leasing, { ttlMs = SESSION_TTL_MS_DEFAULT, graceMs, labels }, ticket, endsTicket) {
-    Object.assign(this, { leasing, terms: { ttlMs, graceMs, labels }, ticket, endsTicket });
+    Object.assign(this, { leasing, terms: { ttlMs, graceMs, labels: labelsOrProgram(labels) }, ticket, endsTicket });
   }
 
   /** `begin` protects the thing, and returns its place. */

@@ -127,7 +127,7 @@ class Temporary(ShortTracebacks, ABC):
 
     _leasing: Leasing
     _session: Session
-    _takes_over = _is_copy = False
+    _takes_over = _is_kept_as = False
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
         self._borrow, self._terms, self._ticket = borrow, terms, ""
@@ -196,6 +196,10 @@ class Temporary(ShortTracebacks, ABC):
     @property
     def _is_kept(self) -> bool:
         return self._held[-1].is_kept_part or bool(self._calls.find(Stage.DONE, "keep"))
+
+    @property
+    def _labels(self) -> Mapping[str, str]:
+        return self._terms.labels or self._leasing.caller.world.labels
 
     @property
     def _may_rename(self) -> bool:
@@ -295,18 +299,24 @@ class Temporary(ShortTracebacks, ABC):
         named = places.spelled_like(destination, typed)
         if self._entered_place().root and not destination.root:  # then it is on the same mount, which hides no root
             named.mount_point = ""
+
+        def note_rename() -> None:
+            call.renamed_to, self._is_kept_as = places.path_of(destination), bool(destination.root)
+
         await KeepAs(
             source=self._entered_place(),
             destination=destination,
             mode=mode,
-            record_keep=lambda: self._run(self._leasing.keep(named, "", timeout, is_destination=True)),
+            record_keep=lambda: self._run(
+                self._leasing.keep(named, "", timeout, is_destination=True, labels=self._labels)
+            ),
             is_alone=partial(self._is_alone, timeout),
             open_files=self._open_files,
             link_problem=partial(self._link_problem, timeout, stays=False),
             require_lease=partial(self._require_lease, "keep_as"),
             temp_file=partial(self._temp_file, timeout=timeout),
             on_disk=self._on_disk,
-            note_rename=partial(setattr, call, "renamed_to", places.path_of(destination)),
+            note_rename=note_rename,
         ).run()
 
     async def _is_alone(self, timeout: float | None) -> bool:
@@ -324,7 +334,7 @@ class Temporary(ShortTracebacks, ABC):
         terms = Terms(None, self._terms.ttl, self._terms.labels)
         while True:
             file = New(lambda _: self._leasing, terms, folder, prefix=".", suffix="", mode=None, is_folder=False)
-            file._is_copy, file._ticket = True, self._ticket  # noqa: SLF001 - which admits it past alarms and quotas
+            file._is_kept_as, file._ticket = True, self._ticket  # noqa: SLF001 - which admits it past alarms and quotas
             try:
                 await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - it blocks or waits as this block does
                 break
@@ -335,6 +345,8 @@ class Temporary(ShortTracebacks, ABC):
         try:
             yield file.path
         finally:
+            with suppress(OSError):  # a copy that has failed may have filled the disk
+                file.path.unlink()
             with suppress(GarbageTruckError):  # a file that got its name does not depend on that lease any more
                 await file._exit(None)  # noqa: SLF001
 
@@ -554,9 +566,7 @@ class Temporary(ShortTracebacks, ABC):
         def note(session: Session, block: Block) -> None:
             self._session, held.block = session, block
 
-        program = self._leasing.caller.world.program
-        labels = self._terms.labels or ({"program": program} if program else {})
-        asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=labels, **fields)
+        asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._labels, **fields)
         await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), note))
         held.lock = places.lock(held.place, is_part=held.is_part)
 
@@ -572,7 +582,7 @@ class Temporary(ShortTracebacks, ABC):
         thing = self._held[-1]
         may_look = not thing.is_part and may_wait()  # a disk that hangs must not stop the heartbeats
         if may_look and thing.block and places.is_name_gone(thing.place):
-            thing.block.note_moved_away(kept_as=self._is_copy or bool(self._calls.renamed_to))
+            thing.block.note_moved_away(kept_as=self._is_kept_as)
         # The calls are judged now, because one in another task goes on while the block is left.
         leave = partial(self._leave, self._ending(error) if self._calls or self._takes_over else None)
         if not self._is_async:

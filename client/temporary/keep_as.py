@@ -1,6 +1,7 @@
 """The steps of `keep_as`. A program that is killed between any two leaves the old or the new content at the name.
 
-1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it.
+1. The destination is checked, and its keep is recorded. From then on no cleanup deletes it. From another mount, the
+   keep waits for the copy, which may find no room or no folder there.
 2. A thing that this block has made on that mount, and alone claims, is renamed. Any other file is copied into a
    `temp_file`, which is renamed. A grace or a `keep_if` may promise the thing of `use` to somebody who has no lease.
 
@@ -51,25 +52,29 @@ class KeepAs:
         if not is_near and (is_folder or not (root and _is_near(root, destination))):
             raise results.other_mount(source, destination)
         results.check_destination(destination, is_folder=is_folder)
-        is_alone = await self.is_alone() and is_near and not source.is_symlink()
+        is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
             raise _shared_folder(source)
         for file in (await self.open_files()).values():
             raise invalid("keep_as", f"{file} is still open for writing; close it first")
         if is_folder and (problem := await self.link_problem()):
             raise invalid("keep_as", problem)
+        if not is_near:
+            return await self._copy(source, root)
+        await self._record()
+        if is_alone:
+            await self.on_disk(results.prepare, source, source, destination, self.mode)
+        if is_alone and await self.is_alone():  # the disk may take long, so the cluster is asked again
+            return await self._rename(source, self.note_rename)
+        if is_folder:
+            raise _shared_folder(source)
+        return await self._copy(source, None)
+
+    async def _record(self) -> None:
         kept = await self.record_keep()
         foreign = places.cluster_problem(kept.place, kept.header.cluster_id)
         if problem := foreign or places.sight_problem(kept.place, self.destination):
             raise invalid("path", problem)
-        if is_alone:
-            await self.on_disk(results.prepare, source, source, destination, self.mode)
-        if is_alone and await self.is_alone():  # the disk may take long, so the cluster is asked again
-            await self._rename(source, self.note_rename)
-        elif is_folder:
-            raise _shared_folder(source)
-        else:
-            await self._copy(source, None if is_near else root)
 
     async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
         self.require_lease()
@@ -77,15 +82,15 @@ class KeepAs:
         note()
         await self.on_disk(results.sync, *folders)
 
-    async def _copy(self, source: Path, first: str | None) -> None:
+    async def _copy(self, source: Path, far_root: str | None) -> None:
         """Into the first folder on the destination's mount in which this program may make a `temp_file`.
 
-        `first` is a root, or None for the default. The copy's resource outlasts its rename, so in the destination's
-        own folder it would block an erasure of that.
+        The default is first, or the `far_root` of another mount. The copy's resource outlasts its rename, so in the
+        destination's own folder it would block an erasure of that.
         """
         destination, problems = places.path_of(self.destination), []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
-        for folder in dict.fromkeys((first, *(str(each) for each in in_roots if each))):
+        for folder in dict.fromkeys((far_root, *(str(each) for each in in_roots if each))):
             if (known := folder or os.environ.get("GARBAGETRUCK_DIR")) and not _is_near(known, destination):
                 continue
             async with AsyncExitStack() as stack:
@@ -99,6 +104,8 @@ class KeepAs:
                 if results.is_on_same_mount(copy, destination):
                     await self.on_disk(results.copy, source, copy.open("r+b"))
                     await self.on_disk(results.prepare, copy, source, destination, self.mode)
+                    if far_root:
+                        await self._record()
                     return await self._rename(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))

@@ -193,11 +193,9 @@ class Leasing:
             raise FeatureNotEnabled(KEEP_TOO_OLD)
         return found.is_alone
 
-    async def keep(
-        self, place: Place, ticket: str, timeout: float | None, *, is_destination: bool = False
-    ) -> KeepResponse:
+    async def keep(self, place: Place, ticket: str, timeout: float | None, **fields: Any) -> KeepResponse:
         """Keep a thing without a lease. The answer has its place as the nodes spell it."""
-        request = KeepRequest(place=None if ticket else place, ticket=ticket, is_destination=is_destination)
+        request = KeepRequest(place=None if ticket else place, ticket=ticket, **fields)
         try:
             answer = await self._patiently(partial(self._send_keep, request, timeout), timeout)
         except FeatureNotBuilt:

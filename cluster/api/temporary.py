@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.api import errors, places, tickets
+from garbagetruck.cluster.api import errors, places, tickets, translate
 from garbagetruck.cluster.api.call import Call, accepted
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
@@ -383,6 +383,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             await _require_in_bucket(call, thing.place, thing.cleanup)  # nothing has protected it so far
         generation = found.owner.generation if found.owner else 0
         asked = KeepTarget(call.entered_ms, call.namespace, request.holder, location, thing.cleanup, generation)
+        asked = replace(asked, labels=translate.labels(request.labels) if machine.features.kept_renames else ())
         call.check(
             operation := replace(asked, is_destination=request.is_destination, is_repeat=request.earlier_token > 0)
         )

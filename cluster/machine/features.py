@@ -241,7 +241,10 @@ class Features:
     scratch_graces = Since(11)
     """A resource records whether only its maker has leased it. A namespace can give those a grace of their own."""
     kept_renames = Since(11)
-    """A release can say that `keep_as` has renamed the thing. No record of deletions then lists its former name."""
+    """A release can say that `keep_as` has renamed the thing. No record of deletions then lists its former name.
+
+    The keep of its new name brings labels for the history.
+    """
 
 
 @lru_cache(maxsize=16)

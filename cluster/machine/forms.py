@@ -93,6 +93,7 @@ FORMS = (
     Form(125, 10, op.ReleaseLeases, "keep_resource", moved_away=True),
     Form(135, 11, op.ReleaseLeases, "keep_resource", moved_away=True, kept_as=True),
     Form(120, 10, op.KeepTarget, "is_repeat"),
+    Form(136, 11, op.KeepTarget, "labels"),
     Form(13, 1, op.ReleaseHolder, "limit"),
     Form(16, 7, op.ReleaseHolder, "reason", on_behalf=True),
     Form(20, 1, op.OpenSession, "ttl_ms"),

@@ -846,7 +846,7 @@ class Namespace(Record, frozen=True):
     silence_wait_ms: int = 3_600_000
     """How long a silent session outlives its TTL. It has no effect before feature level 11."""
     scratch_grace_ms: int | None = None
-    """It replaces `grace_ms_min` for finished scratch: see `State.grace_ms`. Feature level 11."""
+    """It shortens `grace_ms_min` for finished scratch: see `State.grace_ms`. Feature level 11."""
 
 
 class MemberRole(StrEnum):

@@ -230,6 +230,8 @@ class KeepTarget(Entry, frozen=True):
     """The caller is about to put a file or folder there, so no resource may own anything within it either."""
     is_repeat: bool = False
     """A restore has lost this keep. The owners in its way get a hold."""
+    labels: Labels = ()
+    """Only for the history."""
 
 
 class ReleaseHolder(Entry, frozen=True):

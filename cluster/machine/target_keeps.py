@@ -49,9 +49,9 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
     stores.note_use(state, (operation.cleanup,))
     token = state.next_token()
     if operation.is_destination or not found.is_kept:
-        of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder)
+        of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder, operation.labels)
         state.endings.append(
-            Ending(state.clock_ms, operation.namespace, operation.name, token, 0, *of_target, (), cause=Cause.KEPT)
+            Ending(state.clock_ms, operation.namespace, operation.name, token, 0, *of_target, cause=Cause.KEPT)
         )
     return TargetKept(token)
 

@@ -140,6 +140,7 @@ def _check_release(operation: ReleaseLeases, _: Bounds) -> None:
 def _check_keep(operation: KeepTarget, _: Bounds) -> None:
     _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
     _text("place", operation.name, TARGET_BYTES_MAX)
+    _pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
     if operation.cleanup is not None:
         _check_cleanup(operation.cleanup)
     _number("generation", operation.generation, 0, TOKEN_LIMIT)

@@ -120,6 +120,19 @@ def test_i14_file_is_copied_from_another_mount_into_a_root(mounted, node, admin,
     (node.flat / "copy").unlink()
 
 
+def test_i11_copy_that_finds_no_room_or_no_folder_leaves_nothing(mounted, node, admin, folder, tmp_path):
+    """A limit on the size of files stands in for the full disk. A root is also seen at a path that the nodes lack."""
+    (large := tmp_path / "large").write_bytes(bytes(2_000_000))
+    limit = "trap '' XFSZ; ulimit -f 1000"
+    with mounted(bind(node.flat, node.flat), bind(node.flat, tmp_path / "view"), limit) as app, app.use(large) as file:
+        refuses("^EFBIG", file.keep_as, node.flat / "result")
+        assert contents(node.flat) == []
+        large.write_text("small")
+        refuses("^INVALID_ARGUMENT .*no temp.?[fF]ile can be made", file.keep_as, tmp_path / "view/result")
+    found = admin.inspect_targets([Cleanup("flat", path=node.flat / "result")])[0]
+    assert (found.standing.value, contents(node.flat)) == ("untracked", [])
+
+
 def test_i17_container_that_sees_no_root_is_told(mounted, node, folder, tmp_path):
     (folder / "report").touch()
     with temp_dir() as work:

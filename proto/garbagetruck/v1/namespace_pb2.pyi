@@ -165,7 +165,7 @@ class CleanupSettings(_message.Message):
     milliseconds, 0 to 31,536,000,000 (a year). Default 3,600,000 (an hour). Needs version 0.6 on every node.
     """
     scratch_grace_ms: _builtins.int
-    """It replaces `grace_ms_min` for a temporary thing that only its maker has leased, once that has released it. In
+    """It shortens `grace_ms_min` for a temporary thing that only its maker has leased, once that has released it. In
     milliseconds, 0 to 31,536,000,000 (a year). It is absent by default, and after a request that raises `grace_ms_min`
     without giving it again. Needs version 0.6 on every node.
     """

@@ -269,6 +269,26 @@ class KeepRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAMESPACE_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
@@ -279,6 +299,7 @@ class KeepRequest(_message.Message):
     EARLIER_LEASE_ID_FIELD_NUMBER: _builtins.int
     RESOURCE_FIELD_NUMBER: _builtins.int
     CLEANUPS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace. Empty = "default"."""
     request_id: _builtins.str
@@ -307,6 +328,10 @@ class KeepRequest(_message.Message):
     def cleanups(self) -> _containers.RepeatedCompositeFieldContainer[_cleanup_spec_pb2.CleanupSpec]:
         """With `resource`, and without a place or ticket: its cleanups, if the caller knows them."""
 
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For the keep's row in the history, as in AcquireRequest. Without effect until every member has version 0.6."""
+
     def __init__(
         self,
         *,
@@ -320,10 +345,11 @@ class KeepRequest(_message.Message):
         earlier_lease_id: _builtins.str = ...,
         resource: _builtins.str = ...,
         cleanups: _abc.Iterable[_cleanup_spec_pb2.CleanupSpec] | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "earlier_lease_id", b"earlier_lease_id", "earlier_token", b"earlier_token", "holder", b"holder", "is_destination", b"is_destination", "namespace", b"namespace", "place", b"place", "request_id", b"request_id", "resource", b"resource", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "earlier_lease_id", b"earlier_lease_id", "earlier_token", b"earlier_token", "holder", b"holder", "is_destination", b"is_destination", "labels", b"labels", "namespace", b"namespace", "place", b"place", "request_id", b"request_id", "resource", b"resource", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ import stat
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 import tomlkit
 
@@ -101,7 +102,9 @@ def holders(admin, resource):
 
 
 def contents(root):
-    return sorted(each for each in root.rglob("*") if not each.name.startswith(".garbagetruck-"))
+    """A folder may be cleaned while this looks, which `os.walk` allows for."""
+    found = (Path(folder, name) for folder, folders, files in os.walk(root) for name in (*folders, *files))
+    return sorted(each for each in found if not each.name.startswith(".garbagetruck-"))
 
 
 def mode_of(path):

@@ -38,6 +38,8 @@ def test_i13_history_has_each_keep_of_a_target(log):
         return [(each.resource, each.target, each.outcome, each.last_holder) for each in log.write(asked).endings]
 
     assert endings() == endings(is_destination=True) == [("/a", "file:/a", "kept", "h")]
+    labelled = KeepTarget(log.at_ms, log.namespace, "h", "/b", file("b"), labels=(("user", "42"),))
+    assert [each.labels for each in log.write(labelled).endings] == [labelled.labels]
     assert endings() == [], "it was kept already, and nothing has replaced it"
 
 
