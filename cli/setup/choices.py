@@ -3,6 +3,7 @@
 Both files belong to the operator once they exist. So a later run only appends the tables that an option asks for.
 """
 
+import hashlib
 import ipaddress
 import posixpath
 import re
@@ -12,12 +13,12 @@ from contextlib import suppress
 import tomlkit
 
 from garbagetruck.cli.exits import UsageError
+from garbagetruck.cluster.machine.validation import MEMBER_ID_BYTES_MAX
 
-HOST_CHARACTERS_MAX = 64
-"""A machine's name is its node's id, too."""
+HOST_CHARACTERS_MAX = 253
 SCRATCH = "scratch"
 """The name of the grant and the namespace for scratch data."""
-_HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-z0-9])?)*", re.ASCII)
+_HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)*", re.ASCII)
 
 ADMIN_LINES = {"holders": 'holders = ["admin", "admin-*", "undo"]', "cleanups": 'cleanups = ["*"]'}
 """What undoing and erasing need. With every holder name, the admin would release others' leases as its own."""
@@ -94,21 +95,28 @@ cleanups = {cleanups}
 
 
 def hosts_of(given: Iterable[str]) -> list[str]:
-    """The machines' names in lower case, each once. Raises `UsageError`."""
-    hosts = [each.strip().lower().removesuffix(".") for names in given for each in names.split(",")]
-    for host in hosts:
-        if not _is_host(host):
-            remedy = f"write a DNS name of up to {HOST_CHARACTERS_MAX} characters or an IPv4 address"
-            raise UsageError(f"{host!r} is no machine's name; {remedy}, without a user or a port", "--node")
-    return list(dict.fromkeys(hosts))
+    """The machines' names in their plain form, each once. Raises `UsageError`."""
+    names = (each.strip().lower().removesuffix(".") for names in given for each in names.split(","))
+    return list(dict.fromkeys(map(_host_of, names)))
 
 
-def _is_host(host: str) -> bool:
-    if not host.rpartition(".")[2].isdecimal():
-        return len(host) <= HOST_CHARACTERS_MAX and _HOST.fullmatch(host) is not None
+def _host_of(name: str) -> str:
+    if len(name) <= HOST_CHARACTERS_MAX and _HOST.fullmatch(name) and not name.rpartition(".")[2].isdecimal():
+        return name
     with suppress(ValueError):
-        return not ipaddress.IPv4Address(host).is_unspecified
-    return False
+        address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
+        if not (address.is_unspecified or "%" in name or getattr(address, "ipv4_mapped", None)):
+            return str(address)
+    remedy = "write a DNS name or an IP address, without a user, a port or a zone"
+    raise UsageError(f"{name!r} is no machine's name; {remedy}", "--node")
+
+
+def node_id_of(host: str) -> str:
+    """The machine's name, if that can be an id. Certificates and data folders have the result, so it never changes."""
+    if len(host) <= MEMBER_ID_BYTES_MAX and ":" not in host:
+        return host
+    start = re.sub(":+", "-", host.partition(".")[0])[:40].strip("-")
+    return f"{start}-{hashlib.sha256(host.encode()).hexdigest()[:8]}"
 
 
 def root_of(given: str, flag: str) -> str:

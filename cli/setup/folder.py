@@ -33,7 +33,7 @@ from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.files import PRIVATE, create_file, is_there, listed, replace_file
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine
-from garbagetruck.cli.setup.choices import SCRATCH
+from garbagetruck.cli.setup.choices import SCRATCH, node_id_of
 from garbagetruck.cluster.access import grants, issuing
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
@@ -146,14 +146,14 @@ class Folder:
         self.hosts.append(host)
         if self.is_new and not self.founder:
             self._append(f"{host}/{FOUNDER}", "This machine has yet to found the cluster. `send` removes this file.\n")
-        now, cluster_id = dt.datetime.now(dt.UTC), self._cluster_id()
-        if not self._has(f"tls/{host}.key"):
+        now, cluster_id, node_id = dt.datetime.now(dt.UTC), self._cluster_id(), node_id_of(host)
+        if not self._has(f"tls/{node_id}.key"):
             signer = self._authority(issuing.NODE_AUTHORITY)
-            node = issuing.make_node(signer, cluster_id=cluster_id, node_id=host, now=now, days=CERTIFICATE_DAYS)
-            self._keep(host, node)
-        if not self._has(f"tls/api-{host}.key"):
+            node = issuing.make_node(signer, cluster_id=cluster_id, node_id=node_id, now=now, days=CERTIFICATE_DAYS)
+            self._keep(node_id, node)
+        if not self._has(f"tls/api-{node_id}.key"):
             signer = self._authority(issuing.API_AUTHORITY)
-            self._keep(f"api-{host}", issuing.make_api(signer, [host], now=now, days=CERTIFICATE_DAYS))
+            self._keep(f"api-{node_id}", issuing.make_api(signer, [host], now=now, days=CERTIFICATE_DAYS))
 
     def _new_token(self, name: str) -> str:
         if not self._has(f"{name}.token"):
@@ -244,16 +244,15 @@ class Folder:
 
     def _files_of(self, host: str) -> dict[str, bytes]:
         settings, roots, systemd = self._checked_settings(host), self._roots(), self._templates / "systemd"
+        cluster_id, node_id = settings["cluster"]["id"], node_id_of(host)
         texts = self._variables(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
             "node.toml": _NODE_HEADER + tomlkit.dumps(settings),
             "garbagetruck.service": machine.unit(systemd / "garbagetruck.service", roots),
-            "install": machine.script(
-                systemd / "install", cluster=settings["cluster"]["id"], node=host, roots="\n".join(roots)
-            ),
+            "install": machine.script(systemd / "install", cluster=cluster_id, node=node_id, roots="\n".join(roots)),
         }
         copied = {GRANTS: GRANTS, **{f"{each}.pem": f"tls/{each}.pem" for each in _AUTHORITIES}}
         for suffix in ("pem", "key"):
-            copied |= {f"node.{suffix}": f"tls/{host}.{suffix}", f"api.{suffix}": f"tls/api-{host}.{suffix}"}
+            copied |= {f"node.{suffix}": f"tls/{node_id}.{suffix}", f"api.{suffix}": f"tls/api-{node_id}.{suffix}"}
         files = {name: text.encode() for name, text in texts.items()}
         files["garbagetruck-worker@.service"] = (self._templates / "worker/garbagetruck-worker@.service").read_bytes()
         files |= {name: self._bytes(source) for name, source in copied.items()}

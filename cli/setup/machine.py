@@ -6,7 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from garbagetruck.base.addresses import is_loopback
+from garbagetruck.base.addresses import is_loopback, join_address
+from garbagetruck.cli.setup.choices import node_id_of
 
 CONFIG_FOLDER, DATA_FOLDER = "/etc/garbagetruck", "/var/lib/garbagetruck"
 OWN_FOLDERS = (CONFIG_FOLDER, DATA_FOLDER, "/opt/garbagetruck")
@@ -17,16 +18,20 @@ PLAIN_PORT = 7101
 
 def node_settings(shared: Mapping[str, Any], host: str, members: Sequence[str]) -> dict[str, Any]:
     """The tables of node.toml. A key of `shared` replaces a default, but neither the node's id nor the members."""
-    outer, inner = (host, host) if is_loopback(host) else ("[::]", "127.0.0.1")
-    listeners = {name: f"{outer}:{port}" for name, port in PORTS.items()}
+    outer, inner = (host, host) if is_loopback(host) else ("::", "127.0.0.1")
+    listeners = _addresses(outer)
     defaults = {
-        "node": {"data_dir": DATA_FOLDER, **listeners, "api": f"{inner}:{PLAIN_PORT}"},
+        "node": {"data_dir": DATA_FOLDER, **listeners, "api": join_address(inner, PLAIN_PORT)},
         "raft": {"tls_certificate": "node.pem", "tls_key": "node.key", "tls_authority": "ca.pem"},
         "api_tls": {"listen": listeners["api"], "certificate": "api.pem", "key": "api.key"},
         "access": {"grants": "grants.toml"},
     }
-    entries = [{"id": each, **{name: f"{each}:{port}" for name, port in PORTS.items()}} for each in members]
-    return merged(merged(defaults, shared), {"node": {"id": host}, "cluster": {"members": entries}})
+    entries = [{"id": node_id_of(each), **_addresses(each)} for each in members]
+    return merged(merged(defaults, shared), {"node": {"id": node_id_of(host)}, "cluster": {"members": entries}})
+
+
+def _addresses(host: str) -> dict[str, str]:
+    return {name: join_address(host, port) for name, port in PORTS.items()}
 
 
 def merged(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
@@ -60,7 +65,7 @@ def _with_values(template: Path, values: Mapping[str, str]) -> str:
 def variables(hosts: Sequence[str], authority: str, token: str, *, namespace: str, export: bool = False) -> str:
     """Without `export`, systemd, Docker and dotenv read these lines, too."""
     values = {
-        "ENDPOINTS": ",".join(f"{each}:{PORTS['api']}" for each in hosts),
+        "ENDPOINTS": ",".join(_addresses(each)["api"] for each in hosts),
         "TLS_AUTHORITY": authority,
         "TOKEN": token,
         "NAMESPACE": namespace,

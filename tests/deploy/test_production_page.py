@@ -187,6 +187,25 @@ def test_a_lone_machine_is_its_own_workstation(site):
     assert (status["leases"], status["warnings"]) == (1, [])
 
 
+def test_machines_have_an_ipv6_address_and_the_longest_name(site):
+    address, name = "fd00::1", ".".join(["a" * 63] * 3 + ["b" * 49, "example.com"])
+    site.boot("n2")
+    for machine, number in (("n1", 1), ("n2", 2), ("desk", 100)):
+        site.type(f"ip address add fd00::{number}/64 dev eth0 nodad; echo fd00::2 {name} >> /etc/hosts", machine, "root")
+    site.type(f"sed -i 's/^/{address},/' /etc/ssh/ssh_known_hosts", "desk", "root")
+    for command in printed(site.type(f"garbagetruck init production --node {address},{name} --root /srv/uploads")):
+        site.type(command)
+    ids = site.type("garbagetruck member list -o name").split()
+    assert [each.rpartition("-")[0] for each in sorted(ids)] == ["a" * 40, "fd00-1"]
+    for host in (f"[{address}]", name):
+        site.type(f"until garbagetruck status --endpoints '{host}:7601'; do sleep 1; done")
+        trusting = "context=ssl.create_default_context(cafile='production/tls/api-ca.pem')"
+        site.type(f'python3 -c "import ssl, urllib.request as r; r.urlopen(\'https://{host}:7201/\', {trusting})"')
+    for machine in ("n1", "n2"):
+        site.follow("Found the cluster, once", part=slice(1, None), n1=machine)
+    assert f"member remove {min(ids)}`" in site.refusal(f"sh production/send --join {name}")
+
+
 def test_machines_refuse_what_would_split_a_cluster(site):
     site.follow("Found the cluster, once", part=slice(1))
     site.shared = ()

@@ -11,14 +11,18 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from garbagetruck.base.addresses import split_address
 from garbagetruck.cli.app import app
 from garbagetruck.cli.setup import folder as folders
 from garbagetruck.cluster.access import grants
 from garbagetruck.cluster.config.loading import load_settings
+from garbagetruck.cluster.node.preflight import check_start
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import blocks
 
 FIRST = ("--node", "n1", "--root", "/srv/uploads")
+CLOUD_HOST = "ip-10-20-30-40.eu-central-1.compute.internal.production.example.cloud"
+LONGEST_HOST = ".".join(["a" * 63] * 3 + ["b" * 49, "example.com"])
 DSN = "postgresql://truck@db.example.com/truck"
 
 
@@ -299,6 +303,34 @@ def test_admin_may_undo_and_erase_but_owns_no_lease_of_a_service(folder):
     assert admin.may_clean("s3:/added-later/7.jpg")
 
 
+@pytest.mark.parametrize(
+    ("given", "host", "node_id"),
+    [
+        ("[FD00:0::]", "fd00::", "fd00-e971921f"),
+        ("2001:db8::7", "2001:db8::7", "2001-db8-7-f1ad3e62"),
+        (CLOUD_HOST, CLOUD_HOST, "ip-10-20-30-40-917e63c2"),
+        (LONGEST_HOST, LONGEST_HOST, "a" * 40 + "-616c8623"),
+        (LONGEST_HOST[-64:], LONGEST_HOST[-64:], LONGEST_HOST[-64:]),
+    ],
+    ids=["brackets", "IPv6", "cloud", "longest", "longest id"],
+)
+def test_any_name_of_a_machine_gets_a_lasting_id(folder, given, host, node_id):
+    assert commands(*FIRST, "--node", given)[1] == f"sh truck/send --join {host}"
+    settings = settings_of(folder / host)
+    assert (settings.node.id, settings.cluster.members[1].raft.host) == (node_id, host)
+    assert f"\nnode={node_id}\n" in (folder / host / "install").read_text()
+    assert split_address(variables_of(folder / "app.env")["ENDPOINTS"].split(",")[1]) == (host, 7601)
+    assert check_start(folder / host / "node.toml", {}) == []
+    before = contents(folder)
+    assert init("--node", host).stderr == ""
+    assert contents(folder) == before
+
+
+def test_long_names_that_begin_alike_are_two_nodes(folder):
+    init(*FIRST, "--node", CLOUD_HOST, "--node", f"{CLOUD_HOST}s")
+    assert len(set(members_of(folder / CLOUD_HOST))) == 3
+
+
 def test_roots_may_share_their_last_name(folder):
     init("--node", "n1", "--root", "/a/data", "--root", "/b/data", "--root", "/a//data/")
     assert settings_of(folder / "n1").handlers["file"].options["roots"] == {"data-1": "/a/data", "data-2": "/b/data"}
@@ -310,6 +342,8 @@ def test_roots_may_share_their_last_name(folder):
         (("--root", "/a"), "--node"),
         (("--node", "n1"), "--root"),
         *(((*FIRST, "--node", each), "--node") for each in ("", "a:7601", "me@a", "../a", "-a", "::1", "0.0.0.0")),
+        *(((*FIRST, "--node", each), "--node") for each in ("::", "[fd00::1]:7601", "fe80::1%eth0", "::ffff:10.0.0.1")),
+        *(((*FIRST, "--node", each), "--node") for each in (f"{LONGEST_HOST}m", f"{'a' * 64}.example.com")),
         *(((*FIRST, "--node", each), "--node") for each in ("1.2.3", "a" * 65, "tls", "ca", "api-n1", "localhost")),
         *(((*FIRST, "--root", each), "--root") for each in ("uploads", "~/a", "/", "/a/../b", "/a*", "/a\nb", "")),
         ((*FIRST, "--root", "/srv/uploads/a"), "/srv/uploads/a"),
