@@ -90,6 +90,8 @@ def _commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_st
 
     if adds_storage:
         yield f"# If the database needs a password, first save it as {printable(file('secrets/db.password'))}."
+    if adds_scratch and len(folder.hosts) > 1 and not folder.is_new:
+        yield "# First mount the same storage at the new root on every machine."
     if folder.is_new:
         founder, *new = new
         yield "# Found the cluster. Each machine needs the package, and must let you in with ssh and sudo."

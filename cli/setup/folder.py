@@ -192,9 +192,9 @@ class Folder:
     def _cluster_id(self) -> str:
         return str(self._checked_settings(self.hosts[0])["cluster"]["id"])
 
-    def _roots(self) -> list[str]:
+    def _roots(self, handler: str = "") -> list[str]:
         tables = HANDLERS.parse(self._tables(CLUSTER).get("handlers", {}))
-        roots = configured_roots(parse_handler(name, table) for name, table in tables.items())
+        roots = configured_roots(parse_handler(name, table) for name, table in tables.items() if handler in ("", name))
         for root, own in product(roots, machine.OWN_FOLDERS):
             if f"{own}/".startswith(f"{root}/") or root.startswith(f"{own}/"):
                 raise SetupError(f"the root {root} overlaps the node's own {own}; name a folder of its own")
@@ -244,11 +244,12 @@ class Folder:
 
     def _files_of(self, host: str) -> dict[str, bytes]:
         settings, roots, systemd = self._checked_settings(host), self._roots(), self._templates / "systemd"
-        cluster_id, node_id = settings["cluster"]["id"], node_id_of(host)
+        node_id, own_scratch = node_id_of(host), self._roots("tmp") if self.hosts == [host] else []
+        values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_scratch)}
         texts = self._variables(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
             "node.toml": _NODE_HEADER + tomlkit.dumps(settings),
             "garbagetruck.service": machine.unit(systemd / "garbagetruck.service", roots),
-            "install": machine.script(systemd / "install", cluster=cluster_id, node=node_id, roots="\n".join(roots)),
+            "install": machine.script(systemd / "install", node=node_id, **values),
         }
         copied = {GRANTS: GRANTS, **{f"{each}.pem": f"tls/{each}.pem" for each in _AUTHORITIES}}
         for suffix in ("pem", "key"):

@@ -237,8 +237,9 @@ def test_machines_refuse_what_would_split_a_cluster(site):
     site.type("sh production/send")
 
     # A new root goes to the nodes' user once it exists. The bare mount point of an old one does not.
-    site.type("garbagetruck init production --scratch /srv/new")
+    assert "mount the same storage" in site.type("garbagetruck init production --scratch /srv/new")
     assert "create it" in site.refusal("sh production/send n1.example.com")
+    assert not site.path("n1", "/srv/new").exists(), "each machine would have a folder of its own"
     site.type("sudo mkdir /srv/new && sudo umount --lazy /srv/uploads", "n1")
     site.refusal("sh production/send n1.example.com")
     assert [site.path("n1", each).stat().st_uid for each in ("/srv/new", "/srv/uploads")] == [10001, 0]

@@ -125,9 +125,17 @@ def test_changed_store_is_no_success(site):
     site.type("garbagetruck handler accept orders --yes")
 
 
-def test_new_root_that_waits_for_a_restart_is_no_failure(site):
-    site.type("mkdir /var/jobs", "n1", "root")
+def test_only_new_scratch_is_made_and_its_restart_is_no_failure(site):
     site.type("garbagetruck init production --scratch /var/jobs")
-    assert "A new root needs a restart" in site.type(SEND)
+    said = site.type(SEND)
+    assert ("has made /var/jobs" in said, "A new root needs a restart" in said) == (True, True)
     site.type("systemctl restart garbagetruck", "n1", "root")
     assert "restart" not in site.type(SEND)
+    site.type("sudo -u garbagetruck sh -ac '. /etc/garbagetruck/scratch.env; garbagetruck run -- mktemp'", "n1")
+
+    for old, new in (("/var/jobs", "/var/other"), ("", '[handlers.more]\nkind = "file"\nroots = ["/var/other"]')):
+        with edited(site, "cluster.toml", old, new):
+            assert "mount what belongs there" in site.refusal(SEND)
+    site.type("mv /var/jobs /var/away", "n1", "root")
+    assert "mount what belongs there" in site.refusal(SEND)
+    assert [site.path("n1", each).exists() for each in ("/var/other", "/var/jobs")] == [False, False]

@@ -225,6 +225,14 @@ def test_interrupted_addition_of_scratch_is_completed(folder):
     assert contents(folder) == complete
 
 
+def test_only_a_lone_machine_may_make_its_scratch(folder):
+    init(*FIRST)
+    assert "mount" not in init("--scratch", "/srv/scratch").stdout
+    assert "\nscratch=/srv/scratch\n" in (folder / "n1/install").read_text()
+    init("--node", "n2")
+    assert all("\nscratch=''\n" in (folder / each / "install").read_text() for each in ("n1", "n2"))
+
+
 def test_git_takes_no_key(folder):
     init(*FIRST)
     subprocess.run(["git", "init", "--quiet"], check=True)
