@@ -13,7 +13,7 @@ from garbagetruck.base.plurals import counted
 COMMAND = (
     r"`(?:garbagetruck )?"
     r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
-    r"[\w ./=:-]*|namespace set|lease acquire --unkeep|resource forget|cleanup retry|cleanup history)`"
+    r"[\w ./=:-]*|namespace set|lease acquire --unkeep|resource forget|cleanup (?:retry|discard|history))`"
 )
 CODE_OR_DURATION = r"""(?x)(?<![^\s(])(?:
     '[^']*' | "[^"]*"  # a quoted name stays as it is

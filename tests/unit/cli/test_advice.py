@@ -9,6 +9,7 @@ import pytest
 
 from garbagetruck.cli.output.advice import quoted
 from garbagetruck.cluster import notices
+from garbagetruck.cluster.cleanup.attempt import MAY_BE_IN_USE
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
 from tests.unit.cli.running import as_printed, fields, output_of
@@ -144,6 +145,14 @@ async def test_now_advises_the_retry_of_this_dead_letter(media):
 async def test_handler_advice_uses_cleanup_namespace(media, line):
     await dead_letter(media, "a", "it moved; run `garbagetruck cleanup retry --retarget`")
     assert "of namespace media" in await follow_all(await output_of(media, line))
+
+
+@pytest.mark.parametrize("line", ["cleanup get 'a b' -n media", "resource explain 'a b' -n media"])
+@pytest.mark.parametrize("remedy", ["cleanup retry", "cleanup discard"])
+async def test_both_remedies_for_a_thing_that_was_made_again_work(media, line, remedy):
+    await dead_letter(media, "a b", MAY_BE_IN_USE)
+    await follow(command_with(remedy, await output_of(media, line)))
+    assert (await fields(media, "cleanup list -n media --state dead_letter"))["cleanups"] == []
 
 
 async def kept_file(api, path, name="file"):
