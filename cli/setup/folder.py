@@ -221,12 +221,24 @@ class Folder:
         for name in ("admin", *_ENVIRONMENTS):
             if self._has(file := f"{name}.token") and self._proof(name) not in self._text(GRANTS).lower():
                 self.warnings.append(f"no grant has the proof of {self.path / file}, so its variables will be refused")
+        self.warnings += self._admin_warnings()
         texts = self._variables(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
         texts["send"] = machine.script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
         yield from ((name, text.encode()) for name, text in texts.items())
         for host in self.hosts:
             yield from ((f"{host}/{name}", content) for name, content in self._files_of(host).items())
+
+    def _admin_warnings(self) -> Iterator[str]:
+        """Version 0.5 wrote neither key. Any value is the operator's choice."""
+        admin = self._tables(GRANTS).get("admin", {})
+        missing = " and ".join(f"`{line}`" for key, line in choices.ADMIN_LINES.items() if key not in admin)
+        for number, line in enumerate(self._text(GRANTS).split("\n"), start=1):
+            if missing and admin.get("role") == "admin" and line.lstrip().startswith("[admin]"):
+                yield (
+                    f"the admin cannot undo a mistake or erase a kept file; in {self.path / GRANTS}, add {missing} below"
+                    f" line {number}, `[admin]`, and run `send`. Narrower values end this warning, too"
+                )
 
     def _variables(self, authority: str, names: Sequence[str]) -> dict[str, str]:
         """The operator may keep a token elsewhere."""

@@ -408,9 +408,8 @@ def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Se
     """Derive the target, and judge it. The handler's name is judged before its parameters are parsed."""
     rights, grant = call.rights, call.rights.grant
     if not grant.cleanups or (grant.handlers and spec.handler not in grant.handlers):
-        rights.deny(
-            f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}", grant.cleanups and grant.handlers
-        )
+        action = f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}"
+        rights.deny(action, grant.cleanups and grant.handlers, for_undo=not grant.cleanups)
     same = (each for each in recorded if (each.handler, dict(each.parameters)) == (spec.handler, dict(spec.parameters)))
     try:
         cleanup = next(same, None) or access.completed(call, spec)

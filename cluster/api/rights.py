@@ -9,12 +9,13 @@ from enum import Enum, auto
 from functools import cache
 from typing import Any, NamedTuple
 
-from garbagetruck.cluster.access.grants import ALL, LEASE, ROLES, Grant, Mode
+from garbagetruck.cluster.access.grants import ADMIN, ALL, LEASE, ROLES, Grant, Mode
 from garbagetruck.cluster.access.guard import Access, Caller, Credentials
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER, Event
 
 EVERYTHING = Grant("", "admin", (ALL,), holders=(ALL,), cleanups=(ALL,))
+_ADMIN_LINES = '; "The admin\'s grant" in `garbagetruck docs undo` has the lines to add to grants.toml'
 
 
 def is_reserved(holder: str) -> bool:
@@ -152,7 +153,7 @@ class Rights:
         if holder and not self.owns(holder):
             longer = self.grant.yields_to(self._namespace, holder)
             whose = f', which belongs to grant "{longer}"' if longer else ""
-            self.deny(f'use the holder name "{holder}"{whose}', self.grant.holders)
+            self.deny(f'use the holder name "{holder}"{whose}', self.grant.holders, for_undo=holder == "undo")
 
     def owns(self, holder: str) -> bool:
         """Whether the caller may use this name in the request's namespace."""
@@ -171,8 +172,10 @@ class Rights:
         where = f'namespace "{namespace}"' if namespace else "the cluster"
         self.deny(f"{verb or 'see'} {what} in {where}", allowed)
 
-    def deny(self, action: str, allowed: tuple[str, ...], **details: Any) -> None:
-        self.refuse(f'grant "{self.grant.name}" may not {action} (it may: {", ".join(allowed) or "none"})', **details)
+    def deny(self, action: str, allowed: tuple[str, ...], *, for_undo: bool = False, **details: Any) -> None:
+        """`for_undo`: an admin needs this to undo a mistake, and may not know which lines its grant lacks."""
+        message = f'grant "{self.grant.name}" may not {action} (it may: {", ".join(allowed) or "none"})'
+        self.refuse(message + (_ADMIN_LINES if for_undo and self.grant.can(ADMIN) else ""), **details)
 
     def refuse(self, message: str, reason: str = "PERMISSION_DENIED", **details: Any) -> None:
         """Count a refusal, once for each request, and raise it if access is enforced."""

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import subprocess
 from contextlib import ExitStack, contextmanager
 from random import Random
@@ -10,12 +11,16 @@ from random import Random
 import pytest
 
 import garbagetruck
+from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
+from tests.cluster_fixtures.initialized import production
 from tests.cluster_fixtures.local import STEADY, LocalCluster, has_exited
-from tests.cluster_fixtures.pages import Reader, blocks
+from tests.cluster_fixtures.pages import blocks
 from tests.programs import program
+from tests.released.init_folders import unpack
 from tests.support.waiting import until
 
+PAGE = "docs/operations/undo.md"
 HANDLERS = """
 [handlers.uploads]
 kind = "file"
@@ -178,12 +183,24 @@ def test_i1_retry_after_a_failover_spares_a_restored_file(tmp_path, seed):
     assert contents(root) == before
 
 
-@pytest.mark.long
-def test_documented_steps_undo_wrong_release(tmp_path):
-    def follow(heading, part=slice(None)):
-        section = [block for block in blocks("docs/operations/undo.md") if block.heading == heading][part]
-        return reader.run(*(each for block in section for each in block.commands))
+@pytest.fixture
+def site(request, tmp_path):
+    """A node with the grants of today's `init`, or of a release's."""
+    program("jq")
+    sources = None
+    if release := getattr(request, "param", ""):
+        (tmp_path / release).mkdir()
+        sources = unpack(ROOT / "tests/released" / release, tmp_path / release)
+    with production(tmp_path, f'[storage]\nkind = "directory"\nfolder = "{tmp_path}/storage"', sources=sources) as site:
+        site.reader.run("garbagetruck namespace set default --grace-min 0s")
+        yield site
 
+
+def section(heading):
+    return [each for block in blocks(PAGE) if block.heading == heading for each in block.commands]
+
+
+def undo_wrong_release(site):
     def tracked():
         return {each.name: each.state.value for each in truck.resources.list()}
 
@@ -192,29 +209,78 @@ def test_documented_steps_undo_wrong_release(tmp_path):
             cleanup = garbagetruck.Cleanup("file", path=name.removeprefix("uploads/"))
             truck.release(truck.acquire(name, holder="app", ttl="1h", grace=0, cleanup=cleanup))
 
-    program("jq")
-    handlers = tmp_path / "handlers.toml"
-    handlers.write_text('[handlers.file]\ntrash = "7d"\n')
-    with (
-        LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers, storage=tmp_path / "storage") as cluster,
-        garbagetruck.connect_sync(cluster.endpoints, timeout=60) as truck,
-    ):
-        reader = Reader(tmp_path, cluster.endpoints, {"/srv/uploads": str(cluster.files)})
-        names = [f"uploads/{path}" for path in plant(cluster.files, 20, Random(1))]
-        before, gone, endangered = contents(cluster.files), names[:15], names[15:]
-        reader.run("garbagetruck namespace set default --grace-min 0s")
+    run, (hand_back, keep) = site.reader.run, section("Track again")
+    with site.connect() as truck:
+        names = [f"uploads/{path}" for path in plant(site.root, 20, Random(1))]
+        before, gone, endangered = contents(site.root), names[:15], names[15:]
         release(gone)
         until(lambda: len(truck.cleanups.history().rows) == len(gone))
 
-        assert follow("Stop, and look").count("in the trash until") == len(gone)
+        assert run(*section("Stop, and look")).count("in the trash until") == len(gone)
         release(endangered)
-        follow("Protect the rest")
+        run(*section("Protect the rest"))
         assert tracked() == dict.fromkeys(endangered, "live")
-        follow("Files")
-        assert contents(cluster.files) == before
-        follow("Track again", slice(1))
+        run(*section("Files"))
+        assert contents(site.root) == before
+        run(hand_back)
         assert tracked() == dict.fromkeys(names, "live")
         release(names)  # as services do: their cleanups must agree with the imported ones
-        follow("Track again", slice(1, None))
+        run(keep)
         assert tracked() == {}
-        assert contents(cluster.files) == before
+        assert contents(site.root) == before
+
+
+@pytest.mark.long
+def test_documented_steps_undo_wrong_release(site):
+    assert site.send() == ""
+    undo_wrong_release(site)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", ["f422cee9"], indirect=True)
+@pytest.mark.parametrize("guide", ["warning", "refusal"])
+def test_admin_of_0_5_is_led_to_the_lines_that_it_lacks(site, guide):
+    listing = """echo '{"resource": "a", "cleanup": "file:path=a"}'"""
+    erase = "garbagetruck lease exec a --ttl 1m --cleanup file:path=a --unkeep -- true"
+    for command in (f"{listing} | garbagetruck resource import - --ttl 7d --holder undo", erase):
+        heading, docs = re.search(
+            '"([^"]+)" in `(garbagetruck docs .*?)`', site.reader.run(f"{command} # exits 6")
+        ).groups()
+    file = site.folder / "grants.toml"
+    lines = file.read_text().splitlines()
+    if guide == "warning":
+        said = site.send()
+        assert f"in {file}, add" in said
+        added, below = re.findall(r"`(\w+ = .*?)`", said), int(re.search(r"below line (\d+)", said)[1])
+    else:
+        text = site.reader.run(docs).partition(f"## {heading}")[2]
+        added, below = re.search("(?s)```toml\n(.*?)```", text)[1].splitlines(), lines.index("[admin]") + 1
+    file.write_text("\n".join([*lines[:below], *added, *lines[below:]]))
+    assert site.send() == ""
+    undo_wrong_release(site)
+    site.reader.run(erase)
+
+
+@pytest.mark.long
+def test_restored_upload_gets_a_new_ticket_and_finishes_its_job(site):
+    (script,) = re.findall("(?s)```python\n(.*?)```", (ROOT / PAGE).read_text())
+    (site.desk / "again.py").write_text(script)
+    with site.connect() as truck:
+        with truck.temp_file() as upload:
+            upload.path.write_text("picture")
+            lost = upload.hand_over("7d")
+        mistake = (
+            f"garbagetruck lease list --resource {upload.path} -o name | xargs garbagetruck lease release --reason x"
+        )
+        site.reader.run(mistake)
+        until(lambda: not any(truck.resources.list()))
+        site.reader.run(*section("Files"), section("Track again")[0])
+        with pytest.raises(garbagetruck.Gone), truck.use(lost):
+            pass
+
+        ticket = site.reader.run("set -a; . production/app.env", f"python again.py {upload.path}").strip()
+        with truck.take_over(ticket) as job:
+            assert job.path.read_text() == "picture"
+        assert [each.holder for each in truck.resources.get(str(upload.path)).leases] == ["undo"]
+        site.reader.run("garbagetruck lease renew --holder undo --ttl 1s")  # the week ends
+        until(lambda: not upload.path.exists())

@@ -47,7 +47,7 @@ def test_init_adds_a_machine_to_released_folder(record, tmp_path):
     sources = [folder / "cluster.toml", folder / "grants.toml", *folder.glob("*.token"), *folder.glob("tls/*")]
     before = [each.read_bytes() for each in sources]
     ran = init(folder, "--node=n4.example.com")
-    assert ran.stderr == "", "no file of the release passes for an edited one"
+    assert "was edited" not in ran.stderr, "no file of the release passes for an edited one"
     assert f"sh {folder}/send --join n4.example.com" in ran.stdout
     assert "--bootstrap" not in ran.stdout
     assert [each.read_bytes() for each in sources] == before
@@ -56,10 +56,29 @@ def test_init_adds_a_machine_to_released_folder(record, tmp_path):
         assert (folder / host / "node.key").read_bytes() == (folder / f"tls/{host}.key").read_bytes()
 
 
+@pytest.mark.parametrize(
+    ("own", "advised"),
+    [
+        ("", ['holders = ["admin", "admin-*", "undo"]', 'cleanups = ["*"]']),
+        ('cleanups = ["/srv/uploads/"]\n', ['holders = ["admin", "admin-*", "undo"]']),
+        ('holders = ["admin", "admin-*"]\ncleanups = []\n', []),
+    ],
+    ids=["as written", "one key", "narrowed"],
+)
+def test_admin_is_told_only_the_keys_that_it_lacks(record, tmp_path, own, advised):
+    file = unpack(record, tmp_path) / "grants.toml"
+    written = re.sub(r'(?m)^(holders = \["admin".*|cleanups = \["\*"\])\n', "", file.read_text())
+    file.write_text(written := written.replace("[admin]\n", f"[admin]\n{own}"))
+    said = init(file.parent).stderr
+    assert re.findall(r"`(\w+ = .*?)`", said) == advised
+    assert len(said.splitlines()) == bool(advised)
+    assert file.read_text() == written
+
+
 def test_released_folder_gets_the_unit_that_waits_for_no_root(record, tmp_path):
     """`send` begins with this run of `init`."""
     folder = unpack(record, tmp_path)
-    assert init(folder).stderr == ""
+    assert "was edited" not in init(folder).stderr
     for host in HOSTS:
         unit = (folder / host / "garbagetruck.service").read_text()
         assert re.findall("(?m)^RequiresMountsFor=(.*)", unit) == ["/var/lib/garbagetruck"]

@@ -146,7 +146,7 @@ async def orders(database):
     )
     await database.execute(PREPARE_TABLE)
     await database.execute("INSERT INTO uploads (fencing_token, owner) VALUES (1, 'it''s'), (1, 'größe'), (1, '')")
-    statement = tomllib.loads(*blocks(PAGE, "toml")[-1:])["handlers"]["orders"]["statements"]["upload"]
+    statement = tomllib.loads(blocks(PAGE, "toml")[0])["handlers"]["orders"]["statements"]["upload"]
     options = {"dsn": f"{database.dsn()}&search_path={database.schema}"}
     assert await databases.problems_of(database, statement, **options) == []
     async with database.handler(statement, **options) as handler:
