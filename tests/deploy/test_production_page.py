@@ -62,6 +62,12 @@ def back_up(site, *nodes):
     assert "nothing was verified" not in site.follow("Back up", part=slice(2, None))
 
 
+def shorten_scratch(site):
+    site.follow("Scratch data")
+    (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", site.follow("Found the cluster, once", part=slice(1, None)))
+    until(lambda: not (site.folder / made).exists(), 30)
+
+
 @contextmanager
 def load(site):
     """`bob` runs a service on a host of its own, with the variables that there are now."""
@@ -92,6 +98,7 @@ def test_one_machine_grows_to_three_under_load(site):
     for secret in ("node.key", "api.key", "grants.toml", "app.env", "worker.env"):
         assert "Permission denied" in site.refusal(f"cat /etc/garbagetruck/{secret}", "n1", "eve")
     assert site.type("ls -A /tmp | grep garbagetruck- || true", "n1") == "", "the copy with the keys is gone"
+    shorten_scratch(site)
     site.type("garbagetruck namespace set default --grace-min 1s")
     until(lambda: not (site.folder / made).exists())
     assert made.removeprefix("uploads/") in site.type("sudo garbagetruck trash list --root /srv/uploads", "n1")
@@ -123,11 +130,11 @@ def test_one_machine_grows_to_three_under_load(site):
         assert "keeps its old grants" in site.refusal("sh production/send")
         site.type("garbagetruck init production --node n3.example.com")
         site.follow("Change something")
-        site.follow("Scratch data", part=slice(1))
+        site.follow("A root without a trash", part=slice(1))
         back_up(site, *THREE)
         site.type(re.search("`(touch .*?)`", site.type("garbagetruck status || true"))[1], "n2", "root")
-        site.type(f"until {commands_of('Scratch data')[-1]}; do sleep 1; done", "n1")
-        (made,) = re.findall(r"(?m)^/srv/(scratch/\w+)/", site.follow("Scratch data", part=slice(1, None)))
+        site.type(f"until {commands_of('A root without a trash')[-1]}; do sleep 1; done", "n1")
+        (made,) = re.findall(r"(?m)^/srv/(scratch/\w+)/", site.follow("A root without a trash", part=slice(1, None)))
         until(lambda: not (site.folder / made).exists())
         site.follow("Upgrade")
         site.follow("Stopping a node", page=MEMBERS)
@@ -191,7 +198,8 @@ def test_machines_have_an_ipv6_address_and_the_longest_name(site):
     address, name = "fd00::1", ".".join(["a" * 63] * 3 + ["b" * 49, "example.com"])
     site.boot("n2")
     for machine, number in (("n1", 1), ("n2", 2), ("desk", 100)):
-        site.type(f"ip address add fd00::{number}/64 dev eth0 nodad; echo fd00::2 {name} >> /etc/hosts", machine, "root")
+        site.type(f"ip address add fd00::{number}/64 dev eth0 nodad", machine, "root")
+        site.type(f"echo fd00::2 {name} >> /etc/hosts", machine, "root")
     site.type(f"sed -i 's/^/{address},/' /etc/ssh/ssh_known_hosts", "desk", "root")
     for command in printed(site.type(f"garbagetruck init production --node {address},{name} --root /srv/uploads")):
         site.type(command)
@@ -200,7 +208,8 @@ def test_machines_have_an_ipv6_address_and_the_longest_name(site):
     for host in (f"[{address}]", name):
         site.type(f"until garbagetruck status --endpoints '{host}:7601'; do sleep 1; done")
         trusting = "context=ssl.create_default_context(cafile='production/tls/api-ca.pem')"
-        site.type(f'python3 -c "import ssl, urllib.request as r; r.urlopen(\'https://{host}:7201/\', {trusting})"')
+        console = f"import ssl, urllib.request as r; r.urlopen('https://{host}:7201/', {trusting})"
+        assert "Error 401" in site.refusal(f'python3 -c "{console}"'), "it answers, and asks for a token"
     for machine in ("n1", "n2"):
         site.follow("Found the cluster, once", part=slice(1, None), n1=machine)
     assert f"member remove {min(ids)}`" in site.refusal(f"sh production/send --join {name}")

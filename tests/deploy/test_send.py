@@ -131,6 +131,7 @@ def test_only_new_scratch_is_made_and_its_restart_is_no_failure(site):
     assert ("has made /var/jobs" in said, "A new root needs a restart" in said) == (True, True)
     site.type("systemctl restart garbagetruck", "n1", "root")
     assert "restart" not in site.type(SEND)
+    site.type("garbagetruck namespace set scratch --grace-min 10s")
     site.type("sudo -u garbagetruck sh -ac '. /etc/garbagetruck/scratch.env; garbagetruck run -- mktemp'", "n1")
 
     for old, new in (("/var/jobs", "/var/other"), ("", '[handlers.more]\nkind = "file"\nroots = ["/var/other"]')):
