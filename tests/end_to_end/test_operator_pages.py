@@ -1,11 +1,11 @@
-"""The commands of the pages on brakes and on stuck cleanups work on a cluster that has those troubles."""
+"""The commands of the pages on brakes and on stuck cleanups work under the grants of `init`, in those troubles."""
 
 import json
 
 import pytest
 
-from tests.cluster_fixtures.local import LocalCluster
-from tests.cluster_fixtures.pages import Reader, blocks
+from tests.cluster_fixtures.initialized import production
+from tests.cluster_fixtures.pages import blocks
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
@@ -14,12 +14,10 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def reader(tmp_path, closed_port):
     """A reader at one node, whose handler `http` reaches nothing."""
-    handlers = tmp_path / "handlers.toml"
-    handlers.write_text(
-        f'[handlers.http]\nbase_url = "http://127.0.0.1:{closed_port}/"\nallow_addresses = ["127.0.0.1"]\n'
-    )
-    with LocalCluster(tmp_path / "cluster", nodes=1, handlers=handlers) as cluster:
-        yield Reader.of(cluster, tmp_path)
+    handler = f'[handlers.http]\nbase_url = "http://127.0.0.1:{closed_port}/"\nallow_addresses = ["127.0.0.1"]\n'
+    with production(tmp_path, handler) as site:
+        site.reader.run("garbagetruck namespace set default --grace-min 2s")
+        yield site.reader
 
 
 def listed(reader):
@@ -46,9 +44,9 @@ def lose_holders(reader, namespaces, obstacle):
     """In each of the namespaces a holder that renews goes silent. Waits until `obstacle` holds all their orphans."""
     reader.run("garbagetruck cleanup pause --all-namespaces")
     for number, namespace in enumerate(namespaces):
-        flags = f"-n {namespace} --holder h{number} --ttl 10s --cleanup file:path=r{number} -o name"
+        flags = f"-n {namespace} --holder admin-h{number} --ttl 10s --cleanup file:path=r{number} -o name"
         renew = f"garbagetruck lease renew -n {namespace} $(garbagetruck lease acquire r{number} {flags})"
-        reader.run(f"garbagetruck namespace set {namespace}", renew)
+        reader.run(f"garbagetruck namespace set {namespace} --grace-min 2s", renew)
     until(lambda: len(listed(reader)) == len(namespaces))
     reader.run("garbagetruck cleanup resume --all-namespaces --yes")
     until(lambda: {each["blocked_by"] for each in listed(reader)} == {obstacle})

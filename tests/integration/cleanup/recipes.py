@@ -10,6 +10,7 @@ from pathlib import Path
 
 import garbagetruck
 from tests.cluster_fixtures import pages
+from tests.cluster_fixtures.initialized import production
 from tests.cluster_fixtures.local import lay_out_one_node
 from tests.support.node_process import node
 from tests.support.waiting import TIMEOUT_S, until
@@ -90,7 +91,7 @@ class Desk:
         marker = self.files / f"marker-{next(self._numbers)}"
         marker.touch()
         cleanup = f"file:path={marker.name}"
-        self.truck.release(self.truck.acquire(marker.name, holder="marker", ttl=60, grace=after_s, cleanup=cleanup))
+        self.truck.release(self.truck.acquire(marker.name, holder="app", ttl=60, grace=after_s, cleanup=cleanup))
         until(lambda: not marker.exists())
 
     def left(self):
@@ -108,5 +109,15 @@ def desk_at(read, folder, handlers="", replace=None, **variables):
     planned = lay_out_one_node(folder / "garbagetruck-data", folder / "handlers.toml" if handlers else None)
     with node(planned.config, os.environ | variables), garbagetruck.connect_sync(planned.api, timeout=30) as truck:
         desk = Desk(read, folder, planned.api, truck, replace or {})
+        desk.run("garbagetruck namespace set default --grace-min 200ms")
+        yield desk
+
+
+@contextmanager
+def operator_desk_at(read, folder):
+    """As `desk_at`, for an operator who has only what `init` wrote. The root has a trash."""
+    with production(folder, root=folder / "garbagetruck-data/files") as site, site.connect() as truck:
+        desk = Desk(read, folder, f"{site.host}:7601", truck, {})
+        desk.reader.variables |= site.variables("operator")
         desk.run("garbagetruck namespace set default --grace-min 200ms")
         yield desk

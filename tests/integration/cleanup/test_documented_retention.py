@@ -1,4 +1,4 @@
-"""Runs the recipes for retention and erasure against a node, with failures, repetitions and readers in between."""
+"""Runs the recipes for retention and erasure under the grants of `init`, with failures and readers in between."""
 
 import os
 import re
@@ -6,7 +6,7 @@ import re
 import pytest
 
 from tests.integration.cleanup.manual import ROOT, blocks
-from tests.integration.cleanup.recipes import desk_at
+from tests.integration.cleanup.recipes import operator_desk_at
 from tests.support.waiting import until
 
 PAGES = (ROOT / "docs/guides/retention.md", ROOT / "docs/guides/erasing.md")
@@ -14,8 +14,10 @@ WARN, PRUNE = blocks(PAGES[0], "python")
 
 
 @pytest.fixture
-def desk(tmp_path):
-    with desk_at(PAGES, tmp_path) as made:
+def desk(tmp_path, monkeypatch):
+    with operator_desk_at(PAGES, tmp_path) as made:
+        for name, value in made.reader.variables.items():  # for the pages' scripts
+            monkeypatch.setenv(name, value)
         made.run(made.section("Keep 30 days after the last use")[0])
         yield made
 
@@ -36,13 +38,12 @@ def test_retention_rules_work_as_documented(desk):
 
 
 @pytest.mark.long
-def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, monkeypatch, capsys):
+def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, capsys):
     def warnings():
         capsys.readouterr()
         exec(WARN.replace("connect_sync(", "connect_sync(timeout=30, "), {})
         return capsys.readouterr().out
 
-    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", desk.reader.variables["GARBAGETRUCK_ENDPOINTS"])
     lease, _, by_owner = desk.section("Warn the owners")
     desk.run("garbagetruck namespace set datasets --grace-min 7d", lease)
     desk.run(lease.replace("3", "4").replace("ada", "bob").replace("12h", "2d"))
@@ -78,9 +79,9 @@ def test_lower_grace_deletes_what_dry_run_listed(desk):
 def test_age_limit_waits_for_reader(desk):
     (lease,) = desk.section("Delete at a certain age")
     (desk.files / "export-9.zip").touch()
-    desk.run(lease)
+    lease_id = desk.run(f"{lease} -o name").strip()
     with desk.running(reading("exports/9", "default")) as reader:
-        desk.run("garbagetruck lease renew --holder exports --ttl 1s")
+        desk.run(f"garbagetruck lease renew {lease_id} --ttl 1s")
         desk.settle(after_s=2)
         assert desk.left() == {"export-9.zip"}
         reader.end()
@@ -88,11 +89,10 @@ def test_age_limit_waits_for_reader(desk):
 
 
 @pytest.fixture
-def builds(desk, monkeypatch):
+def builds(desk):
     """The page's function `build`, and its loop. The namespace has no grace worth mentioning."""
     namespace, define, loop = desk.section("Keep the newest five builds")
     desk.run(namespace.replace("1d", "200ms"))
-    monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", desk.reader.variables["GARBAGETRUCK_ENDPOINTS"])
     return define, loop
 
 
@@ -151,13 +151,22 @@ def test_kept_file_is_deleted_only_after_unkeep(desk):
 
 @pytest.mark.long
 def test_kept_file_is_erased_without_a_grace_to_race(tmp_path):
-    with desk_at(PAGES, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
+    with operator_desk_at(PAGES, tmp_path) as desk:
         unkeep, now = desk.section("Erase something permanent")
         desk.run("garbagetruck namespace set datasets --grace-min 0s", desk.section("Keep for good")[0], unkeep)
         until(lambda: "due" in desk.run("garbagetruck cleanup list -n datasets"))
         desk.run(now)
         until(lambda: not (desk.files / "17.png").exists())
         assert "17.png" not in desk.run("garbagetruck trash list --root garbagetruck-data/files -o name")
+
+
+@pytest.mark.long
+def test_kept_temporary_file_is_erased_by_its_path(desk):
+    with desk.truck.temp_file() as file:
+        file.keep()
+    (command,) = blocks(PAGES[1], "sh")
+    desk.run(f"FILE={file.path}", command.strip())
+    until(lambda: not desk.left())
 
 
 @pytest.mark.long
@@ -175,7 +184,7 @@ def test_erasure_skips_and_reports_file_in_use(desk):
 
 @pytest.mark.long
 def test_an_erasure_leaves_nothing_in_the_trash(tmp_path):
-    with desk_at(PAGES, tmp_path, '[handlers.file]\ntrash = "7d"\n') as desk:
+    with operator_desk_at(PAGES, tmp_path) as desk:
 
         def trashed():
             return desk.run("garbagetruck trash list --root garbagetruck-data/files -o name").split()
