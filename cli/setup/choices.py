@@ -13,9 +13,8 @@ from contextlib import suppress
 import tomlkit
 
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cluster.machine.validation import MEMBER_ID_BYTES_MAX
 
-HOST_CHARACTERS_MAX = 253
+HOST_CHARACTERS_MAX, NODE_ID_CHARACTERS_MAX = 253, 64
 SCRATCH = "scratch"
 """The name of the grant and the namespace for scratch data."""
 _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)*", re.ASCII)
@@ -113,7 +112,7 @@ def _host_of(name: str) -> str:
 
 def node_id_of(host: str) -> str:
     """The machine's name, if that can be an id. Certificates and data folders have the result, so it never changes."""
-    if len(host) <= MEMBER_ID_BYTES_MAX and ":" not in host:
+    if len(host) <= NODE_ID_CHARACTERS_MAX and ":" not in host:
         return host
     start = re.sub(":+", "-", host.partition(".")[0])[:40].strip("-")
     return f"{start}-{hashlib.sha256(host.encode()).hexdigest()[:8]}"

@@ -146,7 +146,8 @@ class Folder:
         self.hosts.append(host)
         if self.is_new and not self.founder:
             self._append(f"{host}/{FOUNDER}", "This machine has yet to found the cluster. `send` removes this file.\n")
-        now, cluster_id, node_id = dt.datetime.now(dt.UTC), self._cluster_id(), node_id_of(host)
+        now, node_id = dt.datetime.now(dt.UTC), node_id_of(host)
+        cluster_id = self._checked_settings(self.hosts[0])["cluster"]["id"]
         if not self._has(f"tls/{node_id}.key"):
             signer = self._authority(issuing.NODE_AUTHORITY)
             node = issuing.make_node(signer, cluster_id=cluster_id, node_id=node_id, now=now, days=CERTIFICATE_DAYS)
@@ -188,9 +189,6 @@ class Folder:
     def _tables(self, name: str) -> dict[str, Any]:
         with reading.blaming(self.path / name):
             return reading.parse_toml(self._text(name))
-
-    def _cluster_id(self) -> str:
-        return str(self._checked_settings(self.hosts[0])["cluster"]["id"])
 
     def _roots(self, handler: str = "") -> list[str]:
         tables = HANDLERS.parse(self._tables(CLUSTER).get("handlers", {}))
@@ -236,8 +234,8 @@ class Folder:
         for number, line in enumerate(self._text(GRANTS).split("\n"), start=1):
             if missing and admin.get("role") == "admin" and line.lstrip().startswith("[admin]"):
                 yield (
-                    f"the admin cannot undo a mistake or erase a kept file; in {self.path / GRANTS}, add {missing} below"
-                    f" line {number}, `[admin]`, and run `send`. Narrower values end this warning, too"
+                    f"the admin cannot undo a mistake or erase a kept file; in {self.path / GRANTS}, add {missing}"
+                    f" below line {number}, `[admin]`, and run `send`. Narrower values end this warning, too"
                 )
 
     def _variables(self, authority: str, names: Sequence[str]) -> dict[str, str]:
