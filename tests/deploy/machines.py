@@ -13,6 +13,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import zlib
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,9 +26,9 @@ from tests.programs import leave_out, program
 from tests.support.waiting import until
 
 PAGE = "docs/operations/production.md"
-PACKAGES = "python3-venv,passwd,systemd-sysv,dbus,sudo,openssh-server,postgresql,iproute2"
-DEBIAN = Path(sys.prefix) / "machine.tar"
-HOSTS = {"desk": 100, "db": 101, "app": 102, **{f"n{each}": each for each in range(1, 6)}}
+PACKAGES = "python3-venv,passwd,systemd-sysv,dbus,sudo,openssh-server,postgresql,iproute2,curl"
+DEBIAN = Path(sys.prefix) / f"machine-{zlib.crc32(PACKAGES.encode()):08x}.tar"
+HOSTS = {"desk": 100, "db": 101, "app": 102, "s3": 103, **{f"n{each}": each for each in range(1, 6)}}
 COMMAND_S_MAX = 300
 ANY_CLEANUP = "sed -i 's/^cleanups.*/cleanups = [\"*\"]/' production/grants.toml"
 CUSTOMIZE = r"""
@@ -167,9 +168,13 @@ class Machines:
         """The command line of a login's shell. On the workstation, it has read the variables that were typed."""
         if name == "desk":
             script = "\n".join(["PATH=$PATH:/opt/garbagetruck/bin", *self._definitions, script])
+        return self.login(f"set -eo pipefail\n{script}", name, user)
+
+    def login(self, script, name, user="ann"):
+        """The command line that runs a script with nothing but a login's variables."""
         enter = ["nsenter", f"--target={self._init(name).pid}", "--all", "--root", "--wd"]
         login = ["/usr/bin/env", "-i", "/usr/sbin/runuser", "--login", user, "--shell=/bin/bash", "--command"]
-        return [*enter, *login, f"set -eo pipefail\n{script}"]
+        return [*enter, *login, script]
 
     def type(self, command, name="desk", user="ann", *, quiet=False):
         """The output of a command that must succeed."""
