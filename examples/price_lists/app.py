@@ -15,6 +15,8 @@ import sys
 import time
 import zipfile
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
 from uuid import uuid4
@@ -103,49 +105,57 @@ def process(name: str, ticket: str) -> None:
             garbagetruck.temp_dir(SCRATCH) as work,
             garbagetruck.temp_file(SCRATCH) as result,
         ):
-            if convert(archive.path, work.path, result.path):
-                url = copy_to_bucket(name, result.path) if BUCKET else None
-                result.keep_as(RESULTS / f"{name}.jsonl")
-                record(ticket, "done", url)
-            else:
+            if problem := convert(archive.path, work.path, result.path):
+                logger.warning("The upload %s is rejected: %s", name, problem)
                 record(ticket, "rejected")
+            else:
+                with copy_in_bucket(name, result.path) as copy:
+                    result.keep_as(RESULTS / f"{name}.jsonl")
+                    record(ticket, "done", copy)
             archive.end_ticket()
     except garbagetruck.Gone:
         if record(ticket, "lost"):
             logger.error("The upload %s was deleted before its job", name)  # noqa: TRY400 - alert on this line
 
 
-def convert(archive: Path, folder: Path, result: Path) -> bool:
-    """Replace this with your own work. Returns False for an upload that can never be converted."""
+def convert(archive: Path, folder: Path, result: Path) -> str:
+    """Replace this with your own work. Returns why an upload can never be converted, and else nothing."""
     try:
-        with zipfile.ZipFile(archive) as files:
-            files.extractall(folder)  # a ZIP file cannot name a place outside the folder
-        with result.open("w") as lines:
-            for file in sorted(folder.rglob("*.csv")):
-                with file.open(encoding="utf-8", newline="") as rows:
-                    for article, cents in csv.reader(rows):
-                        print(json.dumps({"article": article, "cents": int(cents)}), file=lines)
-    except (zipfile.BadZipFile, zlib.error, RuntimeError, csv.Error, ValueError):  # damaged, encrypted, or no prices
-        return False
-    return True
+        with zipfile.ZipFile(archive) as files, result.open("w") as lines:
+            for name in sorted(files.namelist()):
+                if name.lower().endswith(".csv") and not name.startswith("__MACOSX/"):
+                    unpacked = Path(files.extract(name, folder))  # a ZIP file cannot name a place outside the folder
+                    with unpacked.open(encoding="utf-8-sig", newline="") as rows:
+                        for article, cents in filter(None, csv.reader(rows)):
+                            print(json.dumps({"article": article, "cents": int(cents)}), file=lines)
+    except (zipfile.BadZipFile, zlib.error, RuntimeError, csv.Error, ValueError) as error:
+        return f"it must be a ZIP file of CSV files in UTF-8, with lines such as apples,120 ({error})"
+    return "" if result.stat().st_size else "it has no CSV file with prices"
 
 
-def copy_to_bucket(name: str, result: Path) -> str:
-    """Each run has a key of its own. So a run that dies after the keep leaves a spare copy, which no row names."""
+@contextmanager
+def copy_in_bucket(name: str, result: Path) -> Iterator[garbagetruck.Temporary | None]:
+    """Each run has an object of its own, which is deleted unless `record` keeps it."""
+    if not BUCKET:
+        yield None
+        return
     with garbagetruck.temp_file(BUCKET, prefix=f"{name}-", suffix=".jsonl") as copy, result.open("rb") as body:
         s3().put_object(Bucket=copy.bucket, Key=copy.key, Body=body)
-        copy.keep()
-        return str(copy)
+        yield copy
 
 
 def s3() -> Any:
     return botocore.session.get_session().create_client("s3")  # or boto3.client("s3")
 
 
-def record(ticket: str, state: str, url: str | None = None) -> bool:
-    """Only a job's first result counts. Returns whether this was the first."""
-    update = "UPDATE uploads SET state = %s, url = %s WHERE ticket = %s AND state = 'waiting' RETURNING name"
-    return bool(sql(update, state, url, ticket))
+def record(ticket: str, state: str, copy: garbagetruck.Temporary | None = None) -> bool:
+    """Only a job's first result counts, and only its copy is kept. Returns whether this was the first."""
+    update = "UPDATE uploads SET state = %s, url = %s WHERE ticket = %s AND state = 'waiting'"
+    with connect() as database, database.transaction():
+        is_first = database.execute(update, [state, copy and str(copy), ticket]).rowcount > 0
+        if is_first and copy:
+            copy.keep()  # before the commit, so that no row names an object that is deleted
+    return is_first
 
 
 # -- The import --------------------------------------------------------------------------------------------------------
@@ -177,14 +187,17 @@ def lost_uploads() -> dict[str, Path]:
 
 
 def requeue() -> None:
-    """A restored file is not tracked, and its old ticket stays `Gone`. So it is taken as a new upload."""
-    for name, path in lost_uploads().items():
-        if path.exists():
-            enqueue(name, path.read_bytes())
-            path.unlink()
-            print(f"{name} is queued again")
-        else:
-            print(f"{name} is still lost, because there is no {path}")
+    """A restored file is not tracked, and its old ticket stays `Gone`. So it gets a lease, and then a new ticket."""
+    update = "UPDATE uploads SET ticket = %s, state = 'waiting', due = now() WHERE name = %s AND state = 'lost'"
+    with garbagetruck.connect_sync() as truck, truck.session(ttl="30s", resume=True) as session:
+        for name, path in lost_uploads().items():
+            if path.exists():
+                cleanup = garbagetruck.Cleanup("file", path=str(path))
+                with session.lease(str(path), cleanup=cleanup), truck.use(path) as file:
+                    sql(update, file.hand_over("7d"), name)
+                print(f"{name} is queued again")
+            else:
+                print(f"{name} is still lost, because there is no {path}; ask its supplier to send it again")
 
 
 if __name__ == "__main__":

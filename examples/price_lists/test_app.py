@@ -55,9 +55,9 @@ def bucket(cluster, monkeypatch):
     return objects
 
 
-def upload(rows="apples,120\npears,95\n"):
+def upload(rows="apples,120\npears,95\n", name="fruit.csv"):
     with zipfile.ZipFile(content := io.BytesIO(), "w") as archive:
-        archive.writestr("fruit.csv", rows)
+        archive.writestr(name, rows)
     return client.put("/uploads/monday", content=content.getvalue()).status_code
 
 
@@ -89,15 +89,22 @@ def test_only_the_results_stay(cluster, bucket):
     assert leftovers(cluster) == []
 
 
-def test_a_bad_upload_is_rejected(cluster):
-    upload("apples,cheap\n")
+def test_a_spreadsheets_file_is_read():
+    upload("\ufeffapples,120\r\npears,95\r\n\r\n", "FRUIT.CSV")
+    app.run_next_job()
+    assert result() == RESULT
+
+
+@pytest.mark.parametrize(("rows", "name"), [("apples,cheap\n", "fruit.csv"), ("apples,120\n", "fruit.txt")])
+def test_a_bad_upload_is_rejected(cluster, rows, name):
+    upload(rows, name)
     app.run_next_job()
     cluster.advance("1m")
     assert (status()["state"], leftovers(cluster), app.RESULTS.exists()) == ("rejected", [], False)
 
 
-@pytest.mark.parametrize("step", ["convert", "copy_to_bucket", "record"])
-def test_a_killed_job_runs_again(cluster, monkeypatch, step):
+@pytest.mark.parametrize("step", ["convert", "copy_in_bucket", "record"])
+def test_a_killed_job_runs_again(cluster, bucket, monkeypatch, step):
     upload()
     with monkeypatch.context() as patch, pytest.raises(Killed):
         patch.setattr(app, step, lambda *_: kill(cluster))
@@ -110,16 +117,19 @@ def test_a_killed_job_runs_again(cluster, monkeypatch, step):
     cluster.advance("1m")
     assert result() == RESULT
     assert (status()["state"], leftovers(cluster)) == ("done", [])
+    assert bucket.keys() - cluster.cleaned == {status()["url"]}
 
 
-def test_a_late_second_run_changes_nothing(cluster):
+@pytest.mark.parametrize("later", ["1s", "1h"])
+def test_a_second_run_changes_nothing(cluster, bucket, later):
     upload()
     (job,) = app.sql("SELECT name, ticket FROM uploads")
     app.process(**job)
     first = status()
-    cluster.advance("1h")
+    cluster.advance(later)
     app.process(**job)
-    assert status() == first
+    cluster.advance("1h")
+    assert (status(), bucket.keys() - cluster.cleaned) == (first, {first["url"]})
 
 
 def test_an_outage_only_delays_a_job(cluster):
