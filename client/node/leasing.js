@@ -24,7 +24,8 @@ const NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyz234567";
 const REFUSES_FOLDER = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS)$/;
 const NOT_THERE = "is gone, or was never written; between two blocks, only handOver or keep protects a thing";
 const NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it";
-const USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own handOver";
+const USED_BEFORE =
+  "was used before: its message came twice, each receiver needs its own handOver, or an operator ended it";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
 const KEEP_TOO_OLD = "keepAs, and keep() without a lease, need version 0.5 on every node; upgrade the cluster";
 

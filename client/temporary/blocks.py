@@ -68,7 +68,7 @@ TAKE_BACK_S = 1.0
 """How long the end of a block waits to take back a ticket that nobody got. Heartbeats go on trying."""
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
-USED_BEFORE = "was used before: either its message came twice, or each receiver needs its own hand_over"
+USED_BEFORE = "was used before: its message came twice, each receiver needs its own hand_over, or an operator ended it"
 STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call end_ticket"
 STILL_OPEN = (
     "is still open for writing, so a receiver may get only a part. To flush it, all objects of this process are "
