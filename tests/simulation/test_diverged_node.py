@@ -81,7 +81,7 @@ def spreading(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> Planted:
             (leader,) = filter(self._is_leader, self._hosts)
             planted.wrong = leader.name
             for follower in [each for each in self._hosts if each is not leader][:2]:
-                self._cut_off(follower.name, 6_000)
+                self._isolate(follower.name, 6_000)
 
     def take_digest_once_it_has_spread(self: DigestWatch, applied: Applied) -> None:
         if len({*planted.restored_wrong}) == 2:
