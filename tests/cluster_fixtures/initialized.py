@@ -54,11 +54,11 @@ class Production:
 
 
 @contextmanager
-def production(desk, settings="", *, root=None, sources=None):
+def production(desk, settings="", *, root=None, sources=None, first_root=None):
     """`settings` are added to cluster.toml. `sources`: another folder of `init`, whose grants and tokens it takes."""
     site = Production(desk, root or desk / "uploads")
     site.root.mkdir(parents=True, exist_ok=True)
-    init(site.folder, f"--node={site.host}", f"--root={site.root}")
+    init(site.folder, f"--node={site.host}", *(f"--root={each}" for each in (first_root, site.root) if each))
     with (site.folder / "cluster.toml").open("a") as file:
         file.write(f'\n[node]\ndata_dir = "{site.data}"\n{settings}')
     for each in (sources / "grants.toml", *sources.glob("*.token")) if sources else ():

@@ -262,6 +262,19 @@ def test_admin_of_0_5_is_led_to_the_lines_that_it_lacks(site, guide):
 
 
 @pytest.mark.long
+def test_i1_restored_file_is_not_taken_for_its_namesake_in_another_root(tmp_path):
+    program("jq")
+    (first := tmp_path / "first").mkdir()
+    with production(tmp_path, first_root=first) as site, site.connect() as truck:
+        site.reader.run("garbagetruck namespace set default --grace-min 0s")
+        (file := site.root / "report.csv").touch()
+        truck.release(truck.acquire("report", ttl=60, cleanup=garbagetruck.Cleanup("file", path=file)))
+        until(lambda: not list(truck.resources.list()))
+        site.reader.run(*section("Files"), section("Track again")[0])
+        assert truck.resources.get("report").target == f"file:{file}"
+
+
+@pytest.mark.long
 def test_restored_upload_gets_a_new_ticket_and_finishes_its_job(site):
     (script,) = re.findall("(?s)```python\n(.*?)```", (ROOT / PAGE).read_text())
     (site.desk / "again.py").write_text(script)
