@@ -240,6 +240,8 @@ class Features:
     """The state records the roots that know another history than the log."""
     scratch_graces = Since(11)
     """A resource records whether only its maker has leased it. A namespace can give those a grace of their own."""
+    file_spellings = Since(11)
+    """Two cleanups of one handler that name the same file in different ways do not conflict."""
     kept_renames = Since(11)
     """A release can say that `keep_as` has renamed the thing. No record of deletions then lists its former name.
 

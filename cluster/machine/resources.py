@@ -92,7 +92,7 @@ def _may_name_cleanups(state: State, operation: AcquireLease, resource: Resource
             "cleanup",
             metadata=(("kept_by", kept.holder),),
         )
-    if asked == present:
+    if asked == present or (state.features.file_spellings and [*map(_plain, asked)] == [*map(_plain, present)]):
         return None
     if not present:
         return _may_take_targets(state, asked)
@@ -106,6 +106,12 @@ def _may_name_cleanups(state: State, operation: AcquireLease, resource: Resource
     same = "one" if resource.steps is None else "list"
     why = f"resource {resource.name!r} already has the cleanup {has}; name the same {same}, or none"
     return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")
+
+
+def _plain(cleanup: CleanupSpec) -> CleanupSpec:
+    """A file's `path` and `root` only spell its target, so a relative and an absolute path are one cleanup."""
+    is_spelling = cleanup.target.startswith("file:/") and dict(cleanup.parameters).keys() <= {"path", "root"}
+    return replace(cleanup, parameters=()) if is_spelling else cleanup
 
 
 def _asked_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:

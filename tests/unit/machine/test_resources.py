@@ -271,7 +271,11 @@ def test_tombstones_are_remembered_up_to_a_bound(log: MachineDriver) -> None:
     assert AT_ONCE.attempts_max == 3
 
 
-def test_conflict_in_the_spelling_of_a_target_shows_the_stored_one(log: MachineDriver) -> None:
+def test_spellings_of_one_file_conflict_only_before_level_11() -> None:
+    log = MachineDriver().begin(level=10)
     log.lease("r", cleanup=CleanupSpec("file", (("path", "a"), ("root", "files")), "file:/a"))
     asked = log.acquiring("r", cleanup=CleanupSpec("file", (("path", "/a"),), "file:/a"))
     assert "{'path': 'a', 'root': 'files'}" in refused(log.one(asked), Reason.CLEANUP_CONFLICT).message
+    log.upgrade()
+    log.lease("r", cleanup=asked.cleanup)
+    assert dict(log.resource().cleanup.parameters) == {"path": "a", "root": "files"}
