@@ -68,6 +68,8 @@ class Promises:
     paused: set[str] = field(default_factory=set)
     embargoed_until_ms: dict[Key, dict[int, int]] = field(default_factory=dict)
     """By claim's token, unless its report said that nothing was touched."""
+    drawn: set[int] = field(default_factory=set)
+    """The tokens of the leases since the last restore whose names were drawn. No lost lease can have such a name."""
     unreported: set[Key] = field(default_factory=set)
     last_token: int = 0
     quarantine: "Quarantine | None" = None
@@ -92,6 +94,7 @@ class Promises:
         rising = sorted(self._relied_on(clock_ms), key=lambda each: each.until_ns)
         self.quarantine = Quarantine({each.key.split("/")[0]: each.until_ns // NS_PER_MS - clock_ms for each in rising})
         self.unreported.clear()
+        self.drawn.clear()
 
     def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:  # noqa: C901 - a case for each
         clock_ms, model = machine.clock_ms, self.model
@@ -134,6 +137,7 @@ class Promises:
             assert self.model.by_lease[lease.id].request_id == asked.request_id != "", "I6: another request's lease"
             return
         self._rises(lease.fencing_token)
+        self.drawn.update([lease.fencing_token] if asked.is_drawn else ())
         self.tickets.update([lease.id] if lease.kind == "ticket" else ())
         self._no_attempt_in_flight(clock_ms, key)
         self.generations[lease.id] = granted.generation
@@ -214,7 +218,8 @@ class Promises:
         assert clock_ms > max(held, default=-1), "I1: claimed though it is held"
         assert self.paused.isdisjoint(("", asked.namespace)), "I1: claimed during a pause"
         assert key not in self.unreported or clock_ms > self.claimed_until_ms[key], "I5: two claims at once"
-        self._out_of_quarantine(clock_ms, asked.namespace)
+        if asked.generation not in self.drawn:
+            self._out_of_quarantine(clock_ms, asked.namespace)
         self.unreported.add(key)
         self.touching[claim.token] = asked.generation
         self.claimed_until_ms[key] = claim.deadline_ms
