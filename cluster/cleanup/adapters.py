@@ -37,6 +37,7 @@ from garbagetruck.cluster.cleanup.registry import (
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread
 from garbagetruck.cluster.config.checks import Problem
+from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver
@@ -273,6 +274,10 @@ class NodeLedger(Ledger, ApplyListener):
             raise ProposalUnknownError(str(error)) from error
         except OperatingError as error:
             raise NotProposedError(str(error)) from error
+
+    @override
+    def has_callers(self) -> bool:
+        return self.clock_ms() - self._queue.called_ms < CALLED_WITHIN_MS
 
     @override
     def is_leading(self) -> bool:

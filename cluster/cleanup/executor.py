@@ -5,6 +5,7 @@ Invariants (I1, I4, I8):
 - Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Those
   of workers have bounds of their own (`workers/dispatch.py`). Where no slots are configured, a quick `file` or `s3`
   handler may run more, by its `Pace`.
+- While calls arrive, a handler's backlog is cleaned in small steps, unless it grows or a disk is below its floor.
 - A resource has one attempt at a time.
 - The backlog is read only as far as attempts start, so its length costs nothing.
 - A cleanup whose handler is unknown or disabled here is never claimed. An unknown handler is logged once.
@@ -32,11 +33,12 @@ from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import Pace, Rates, Slots, Turns
+from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster
 from garbagetruck.cluster.config.executor import ExecutorSettings
+from garbagetruck.cluster.handlers.file.floor import is_below_floor
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
 from garbagetruck.cluster.machine.model import Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import OpenBreaker
@@ -68,6 +70,8 @@ class _Leadership:
     """Handlers whose breakers are being opened."""
     batches: set[asyncio.Task[None]] = field(default_factory=set)
     """The pipeline's tasks. Each attempt is in one of them."""
+    backlogs: dict[str, Backlog] = field(default_factory=dict)
+    """By handler, while more of its cleanups could start than a small step takes."""
 
 
 class _Started(NamedTuple):
@@ -111,6 +115,8 @@ class CleanupExecutor:
         self._rates = Rates({}, monotonic_ns)
         self._running: Counter[str] = Counter()
         """Attempts by handler."""
+        self._running_max: dict[str, int] = {}
+        """Of the handlers that have a backlog: where the present step ends."""
         self._started: dict[Attempt, _Started] = {}
         self._changed: set[str] = set()
         """The handlers whose attempts have started or ended in this turn of the loop."""
@@ -171,7 +177,7 @@ class CleanupExecutor:
         self._watch.forget()
         _ = self._spawn(leadership.loops, self._dispatch(leadership))
         _ = self._spawn(leadership.loops, self._listen(leadership))
-        _ = self._spawn(leadership.loops, self._patrol())
+        _ = self._spawn(leadership.loops, self._patrol(leadership))
         self.roster.open(f"{epoch:x}-{self._monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
@@ -245,9 +251,13 @@ class CleanupExecutor:
         }
         self._wake()
 
-    async def _patrol(self) -> None:
+    async def _patrol(self, leadership: _Leadership) -> None:
         while True:
             await asyncio.sleep(PATROL_EVERY_S)
+            for handler, backlog in leadership.backlogs.items():
+                found = self._registry.find(handler)
+                if found and found.built_in and any(map(is_below_floor, found.handler.list_space())):
+                    backlog.hurry(2 * PATROL_EVERY_S, self._monotonic_ns() / NS_PER_S)
             if self._dispatcher.patrol():
                 self._wake()
 
@@ -262,8 +272,9 @@ class CleanupExecutor:
         while True:
             leadership.wake.clear()
             self._fill(leadership)
+            wait_s = self._rates.wait_s()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._rates.wait_s()):
+                async with asyncio.timeout(min(wait_s or STEP_S_MAX, STEP_S_MAX) if leadership.backlogs else wait_s):
                     await leadership.wake.wait()
 
     def _fill(self, leadership: _Leadership) -> None:
@@ -274,11 +285,29 @@ class CleanupExecutor:
         self._log_unknown_handlers(leadership)
         if len(self._resting) >= self._settings.resting_max:
             return
-        running = self.running
+        running, waiting = self.running, self._ledger.waiting_counts()
+        backlogs = self._plan_steps(waiting, leadership.backlogs)
         self._fill_workers(leadership)
-        if self._slots.free:
+        if waiting and self._slots.free:
             self._fill_slots(leadership)
-            leadership.idle = self.running == running and bool(self._ledger.waiting_counts())
+            leadership.idle = self.running == running
+        # What is paused, or has no worker, waits too. It is a backlog only if it has filled the step.
+        leadership.backlogs = {
+            handler: backlog
+            for handler, backlog in backlogs.items()
+            if self._running[handler] >= min(SMALL_STEP, self._running_max[handler])
+        }
+
+    def _plan_steps(self, waiting: Mapping[str, int], before: Mapping[str, Backlog]) -> dict[str, Backlog]:
+        """Bound the attempts of each handler for which more cleanups wait than a small step takes."""
+        backlogs, self._running_max = {}, {}
+        for handler, count in waiting.items():
+            if count > SMALL_STEP:
+                running, now_s = self._running[handler], self._monotonic_ns() / NS_PER_S
+                backlog = backlogs[handler] = before.get(handler) or Backlog(count, now_s)
+                step = backlog.step(count, running, now_s)
+                self._running_max[handler] = min(running + step, SLOTS_MAX) if self._ledger.has_callers() else SLOTS_MAX
+        return backlogs
 
     def _fill_slots(self, leadership: _Leadership) -> None:
         now_s, batch_max = self._monotonic_ns() / NS_PER_S, self._settings.file_attempts_max
@@ -314,7 +343,7 @@ class CleanupExecutor:
     def _may_begin(self, handler: str) -> bool:
         """An open breaker allows one trial, after all other attempts of the handler have ended."""
         running = self._running[handler]
-        if running >= SLOTS_MAX or (running and self._ledger.has_breaker(handler)):
+        if running >= self._running_max.get(handler, SLOTS_MAX) or (running and self._ledger.has_breaker(handler)):
             return False
         return self._registry.serves(handler) and self._rates.may(handler)
 

@@ -77,6 +77,9 @@ class Ledger(Protocol):
         Answers within a bounded time. Raises `NotProposedError`, `ProposalUnknownError`.
         """
 
+    def has_callers(self) -> bool:
+        """Whether somebody has just waited for a write. Heartbeats do not count, since they never pause."""
+
     def is_leading(self) -> bool:
         """Whether this node leads, as far as it can know. Cheap, and safe to call from any thread."""
 

@@ -1,7 +1,7 @@
-"""Which attempt starts next (`Turns`), how many run at once (`Slots`, `Pace`), and how often they start (`Rates`).
+"""Which attempt starts next (`Turns`), how many run at once (`Slots`, `Pace`), and how soon (`Rates`, `Backlog`).
 
-Together they keep the backlog or the slow cleanups of one namespace or handler from delaying the others. Everything
-runs on the executor's loop.
+Together they keep the backlog or the slow cleanups of one namespace or handler from delaying the others, or the
+cluster's callers. Everything runs on the executor's loop.
 
 Must not know: what an attempt does.
 """
@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.cluster.handlers.settings import Rate
+from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
 
 T = TypeVar("T")
 
@@ -197,6 +198,44 @@ class Pace:
 
     def not_started(self) -> None:
         self._earned = 0
+
+
+SMALL_STEP = 48
+"""A call waits for about one step of cleanups. Each step costs two log entries, so smaller ones delete far less."""
+STEP_S_MAX = 0.1
+"""Attempts that take longer are waiting for their store, and delay no call. The next step starts beside them."""
+HURRY_FACTOR = 4
+
+
+class Backlog:
+    """How many of a handler's waiting cleanups start at once while calls arrive. It lasts until they are worked off.
+
+    A step takes `SMALL_STEP` cleanups more than have fallen due since the step before. So under an even load, the
+    backlog shrinks with every step. Bursts can outrun that, so a new peak lifts the limit for `HURRY_FACTOR` times as
+    long as the peak before it stood. That is no time for a single burst, and ever longer for bursts that pile up.
+    """
+
+    def __init__(self, waiting: int, now_s: float) -> None:
+        self._hurry_until_s = self._peak_s = self._step_ends_s = now_s
+        self._peak = self._left = waiting
+        self._running_before = 0
+
+    def hurry(self, for_s: float, now_s: float) -> None:
+        self._hurry_until_s = max(self._hurry_until_s, now_s + for_s)
+
+    def step(self, waiting: int, running: int, now_s: float) -> int:
+        """How many attempts may start now: none while the step before is under way."""
+        if waiting > self._peak:
+            self.hurry(HURRY_FACTOR * (now_s - self._peak_s), now_s)
+            self._peak, self._peak_s = waiting, now_s
+        if now_s < self._hurry_until_s:
+            self._left = waiting
+            return SLOTS_MAX
+        if running > self._running_before and now_s < self._step_ends_s:
+            return 0
+        size = min(SMALL_STEP + max(0, waiting - self._left), BATCH_MAX)
+        self._left, self._running_before, self._step_ends_s = waiting - size, running, now_s + STEP_S_MAX
+        return size
 
 
 class Rates:

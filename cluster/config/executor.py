@@ -7,6 +7,8 @@ from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
 
 BATCH_MAX = 256
 """Cleanups in one proposal. The commit queue would cut a larger one in parts."""
+CALLED_WITHIN_MS = 1_000
+"""For so long after a call, cleanups yield to the next one."""
 MARGIN_MS = 1_000
 """A claim lasts this much longer than its attempt."""
 assert Bounds().claim_ms_max >= ATTEMPT_TIMEOUT_MS_MAX + MARGIN_MS, "every feature level grants such a claim"

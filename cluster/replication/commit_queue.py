@@ -22,7 +22,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 from msgspec.structs import replace
 
@@ -44,7 +44,9 @@ from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     Batch,
+    NamespaceOperation,
     NoteRefusal,
+    NoteStreamClosed,
     OpenSession,
     Operation,
     ReleaseHolder,
@@ -60,6 +62,9 @@ HEARTBEATS = (NoteRefusal, RenewLeases, RenewSessions)
 """The operations that pass all others."""
 RENEWALS = (*HEARTBEATS, ReleaseLeases)
 """The operations that may use the reserved room. They keep leases alive, or free space."""
+
+CALLS = frozenset(get_args(NamespaceOperation)) - {*HEARTBEATS, NoteStreamClosed}
+"""The operations for which an application waits. Cleanups yield to them."""
 
 BEGINNINGS = (AcquireLease, OpenSession)
 """The operations that make the state, and so every snapshot, larger."""
@@ -157,6 +162,8 @@ class CommitQueue:
         not_enabled: Callable[[Sequence[Operation]], Refused | None],
         after_rest: Callable[[Callable[[], None]], None],
     ) -> None:
+        self.called_ms = -math.inf
+        """The stamp of the latest batch with one of the `CALLS`."""
         self._after_rest = after_rest
         self._is_resting = False
         self._not_enabled = not_enabled
@@ -349,8 +356,8 @@ class CommitQueue:
     def _stop_gathering(self) -> None:
         if self._gathering is not None:
             self._gathering.cancel()
-        self._gathering = None
-        self._schedule_pump()
+            self._gathering = None
+            self._schedule_pump()
 
     def _pump(self) -> None:
         self._pump_scheduled = False
@@ -375,6 +382,8 @@ class CommitQueue:
             self._refuse(batch, lambda: NotSealed(message))
             return
         self._stamped_ms = at_ms
+        if not CALLS.isdisjoint(map(type, operations)):
+            self.called_ms = at_ms
         self._in_flight[sequence] = batch
         if self._sweep_behind or sum(part.items for part in parts) > SLICE_ITEMS // 2:
             self._full_sequence = sequence

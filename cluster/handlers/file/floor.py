@@ -18,6 +18,7 @@ import time
 from dataclasses import dataclass
 
 from garbagetruck.cluster.handlers.file.sizes import BLOCK_BYTES
+from garbagetruck.cluster.handlers.interface import Space
 
 FREE_INODES_MIN = 0.05
 """With any floor, this share of the inodes is kept free, too."""
@@ -50,6 +51,11 @@ def parse_floor(written: str) -> Floor | None:
     if found and float(found["number"]) < 100:  # noqa: PLR2004 - per cent
         return Floor(share=float(found["number"]) / 100)
     raise ValueError("write a size with its unit, as in 20GiB or 500MB, or a share below 100%, as in 5%")
+
+
+def is_below_floor(space: Space) -> bool:
+    lacks_inodes = space.free_inodes < FREE_INODES_MIN * space.total_inodes
+    return space.floor_bytes > 0 and (space.free_bytes < space.floor_bytes or lacks_inodes)
 
 
 class Room:

@@ -83,6 +83,7 @@ class FakeLedger(Ledger):
         self.postponed: list[PostponeCleanup] = []
         self.proposals: list[tuple[CleanupOperation, ...]] = []
         self.leading = True
+        self.is_called = False
         self.now_ms = 1_000
         self.token = 100
         self.before_proposal: Callable[[Sequence[CleanupOperation]], Awaitable[None]] | None = None
@@ -223,6 +224,10 @@ class FakeLedger(Ledger):
             case OpenBreaker():
                 self.breakers[operation.handler] = operation.reason
                 return Acknowledged()
+
+    @override
+    def has_callers(self) -> bool:
+        return self.is_called
 
     @override
     def is_leading(self) -> bool:

@@ -8,7 +8,7 @@ from garbagetruck.cluster.cleanup import adapters
 from garbagetruck.cluster.cleanup.adapters import NodeLedger
 from garbagetruck.cluster.cleanup.ledger import NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.machine.model import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
-from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, SetNamespace
+from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, RenewLeases, SetNamespace
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed
 from tests.unit.replication.rig import Rig, turns
 
@@ -68,6 +68,22 @@ async def test_due_cleanup_signals_work_until_consumed() -> None:
     await asyncio.wait_for(waiting, timeout=20)
     await orphan(rig, "b", "file")
     await asyncio.wait_for(ledger.wait_for_work(), timeout=20)
+    await rig.stop()
+
+
+async def test_only_a_recent_call_counts_as_a_caller() -> None:
+    rig, ledger = await rig_with_ledger()
+    assert not ledger.has_callers()
+    await orphan(rig, "a", "file")
+    assert ledger.has_callers()
+    called_ms = ledger.clock_ms()
+    while ledger.clock_ms() < called_ms + adapters.CALLED_WITHIN_MS:
+        rig.monotonic.advance_ms(100)
+        rig.clock.credit(rig.monotonic())
+    (resource,) = ledger.waiting("file")["default"]
+    await ledger.propose((claim(resource),))
+    await rig.queue.submit((RenewLeases(0, "default", ("lease-a",)),), timeout_s=20)
+    assert not ledger.has_callers()
     await rig.stop()
 
 

@@ -1,0 +1,179 @@
+"""Cleanups yield to callers, unless their backlog would grow or a disk is below its floor."""
+
+import asyncio
+import math
+
+import pytest
+
+from garbagetruck.base.space import Space
+from garbagetruck.cluster.cleanup import executor
+from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog
+from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
+from garbagetruck.cluster.handlers.interface import CleanupResult
+from garbagetruck.cluster.machine.operations import ClaimCleanup
+from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
+from tests.unit.cleanup.stage import Stage, leading, turns
+
+WIDE = ExecutorSettings(slots_max=BATCH_MAX)
+
+
+def backlog(count, handler="probe", prefix="", **more):
+    return [due(f"{prefix}{number}", handler, **more) for number in range(count)]
+
+
+def called(*resources):
+    ledger = FakeLedger(*resources)
+    ledger.is_called = True
+    return ledger
+
+
+def steps(ledger):
+    return [len(each) for each in ledger.proposals if isinstance(each[0], ClaimCleanup)]
+
+
+async def steps_of(stage, count):
+    async with leading(stage):
+        await stage.ledger.reports_reach(count)
+    return steps(stage.ledger)
+
+
+async def test_steps_are_small_while_calls_arrive():
+    assert await steps_of(Stage(called(*backlog(200)), settings=WIDE), 200) == [48, 48, 48, 48, 8]
+
+
+async def test_steps_are_large_when_nobody_calls():
+    assert await steps_of(Stage(FakeLedger(*backlog(300)), settings=WIDE), 300) == [256, 44]
+
+
+async def test_steps_follow_the_callers():
+    async def call_in_between(_operations):
+        ledger.is_called = len(steps(ledger)) in (1, 2)
+
+    ledger = FakeLedger(*backlog(700))
+    ledger.before_proposal = call_in_between
+    assert await steps_of(Stage(ledger, settings=WIDE), 700) == [256, 48, 48, 256, 92]
+
+
+async def test_a_step_also_takes_what_has_fallen_due():
+    async def add_ten(operations):
+        if isinstance(operations[0], ClaimCleanup) and (number := len(steps(ledger))) < 3:
+            ledger.add(*backlog(10, prefix=f"new-{number}-"))
+
+    ledger = called(*backlog(200))
+    ledger.after_proposal = add_ten
+    assert await steps_of(Stage(ledger, settings=WIDE), 220) == [48, 58, 58, 48, 8]
+
+
+async def test_slots_still_bound_a_step():
+    assert await steps_of(Stage(called(*backlog(100)), slots={"probe": 25}), 100) == [25] * 4
+
+
+async def test_i4_hanging_step_does_not_hold_back_the_next():
+    async def hang_at_first(call):
+        if int(call.resource) < SMALL_STEP:
+            await asyncio.Event().wait()
+        return CleanupResult.done()
+
+    handler = ProbeHandler()
+    handler.on_clean = hang_at_first
+    stage = Stage(called(*backlog(200)), {"probe": handler}, WIDE)
+    async with leading(stage):
+        await turns()
+        assert steps(stage.ledger) == [48]
+        stage.clock.advance_ms(101)
+        await stage.ledger.reports_reach(200 - SMALL_STEP)
+    assert steps(stage.ledger) == [48, 48, 48, 48, 8]
+
+
+async def test_i4_small_steps_starve_no_namespace_or_handler():
+    others = [due("lone", namespace="other"), due("lone", "second")]
+    stage = Stage(called(*backlog(500), *others), {"probe": ProbeHandler(), "second": ProbeHandler()}, WIDE)
+    async with leading(stage):
+        await stage.ledger.reports_reach(502)
+    assert [each.resource for each in stage.ledger.reports[: SMALL_STEP + 1]].count("lone") == 2
+
+
+async def test_what_could_not_start_has_not_aged_the_backlog():
+    ledger = called(*backlog(100))
+    ledger.breakers["probe"] = "it failed"
+    stage = Stage(ledger, settings=WIDE)
+    async with leading(stage):
+        await turns()
+        stage.clock.advance_ms(3_600_000)
+        ledger.breakers.clear()
+        ledger.add(*backlog(100, prefix="new-"))
+        await ledger.reports_reach(200)
+    assert steps(ledger) == [48, 48, 48, 48, 8]
+
+
+@pytest.mark.parametrize(
+    ("figures", "is_large"),
+    [
+        ({"free_bytes": 9, "floor_bytes": 10}, True),
+        ({"free_bytes": 50, "floor_bytes": 10, "free_inodes": 4, "total_inodes": 100}, True),
+        ({"free_bytes": 10, "floor_bytes": 10}, False),
+        ({"free_bytes": 1, "free_inodes": 1, "total_inodes": 100}, False),
+    ],
+    ids=["bytes", "inodes", "at the floor", "no floor"],
+)
+async def test_steps_are_large_below_the_floor(monkeypatch, figures, is_large):
+    class OnDisk(ProbeHandler):
+        def list_space(self):
+            measured.set()
+            return [Space("", "root", total_bytes=100, **figures)]
+
+    async def wait_for_measurement(_operations):
+        await measured.wait()
+
+    monkeypatch.setattr(executor, "PATROL_EVERY_S", 0.01)
+    measured, ledger = asyncio.Event(), called(*backlog(400))
+    ledger.before_proposal = wait_for_measurement
+    taken = await steps_of(Stage(ledger, {"probe": OnDisk()}, WIDE, kind="file"), 400)
+    assert (max(taken) > 4 * SMALL_STEP) is is_large
+    assert taken[0] == SMALL_STEP
+
+
+# -- Long loads, on a model of the leader ------------------------------------------------------------------------------
+
+FIXED_S, EACH_S = 0.02, 0.0005
+RATE_MAX = BATCH_MAX / (FIXED_S + BATCH_MAX * EACH_S)
+assert FIXED_S + SMALL_STEP * EACH_S < STEP_S_MAX
+
+
+def clean(due_by, seconds):
+    """Return the time, the backlog and the size of each step. `due_by` tells how many have fallen due by a time."""
+    now_s, done, taken, present = 0.0, 0, [], None
+    while now_s < seconds:
+        size = waiting = int(due_by(now_s)) - done
+        present = (present or Backlog(waiting, now_s)) if waiting > SMALL_STEP else None
+        if present:
+            size = min(present.step(waiting, 0, now_s), waiting, BATCH_MAX)
+        taken.append((now_s, waiting, size))
+        now_s, done = now_s + FIXED_S + size * EACH_S, done + size
+    return taken
+
+
+@pytest.mark.parametrize("period_s", [0.01, 0.3, 2, 20, 120])
+@pytest.mark.parametrize("share", [0.7, 0.98])
+def test_i4_backlog_stays_bounded_under_steady_load(period_s, share):
+    burst, seconds = share * RATE_MAX * period_s, max(300, 20 * period_s)
+    taken = clean(lambda now_s: burst * (1 + now_s // period_s), seconds)
+    early = max(waiting for at_s, waiting, _ in taken if at_s < seconds / 2)
+    assert max(waiting for _, waiting, _ in taken) <= early + BATCH_MAX <= 3 * (burst + BATCH_MAX)
+
+
+def test_i4_even_load_is_cleaned_within_a_second():
+    rate = 0.95 * RATE_MAX
+    assert max(waiting for _, waiting, _ in clean(lambda now_s: rate * now_s, 60)) < rate / 4
+
+
+def test_backlog_shrinks_beside_a_load_that_small_steps_cannot_clean():
+    rate = 0.75 * RATE_MAX
+    assert rate > SMALL_STEP / (FIXED_S + SMALL_STEP * EACH_S)
+    assert clean(lambda now_s: 10_000 + rate * now_s, 30)[-1][1] < BATCH_MAX
+
+
+@pytest.mark.parametrize("rise_s", [0.001, 20])
+def test_steps_are_small_again_once_a_mass_expiry_is_over(rise_s):
+    taken = clean(lambda now_s: 1_000 * math.ceil(100 * min(1, now_s / rise_s)), 50)
+    assert {size for at_s, _, size in taken if at_s > rise_s + 2} == {SMALL_STEP}
