@@ -4,6 +4,7 @@ The time runs from the resume until the cluster has none of the resources. Relea
 lease is renewed at a steady pace, to show what the cleanups cost the holders that are still alive.
 """
 
+import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -24,6 +25,7 @@ from garbagetruck.cli.bench.subject import (
     running,
     until_usage,
 )
+from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
 
 CLEANUPS = 10_000
@@ -61,18 +63,27 @@ with garbagetruck.connect_sync(sys.argv[1]) as truck:
 
 
 async def files(subject: Subject, run: Run) -> list[Row]:
-    """Operations are cleanups of files; percentiles are the probe's."""
+    """Operations are cleanups of files; percentiles are the probe's. As many files then go without a probe."""
     count = run.operations or CLEANUPS
+    async with _due_files(subject, run, count):
+        row = await _clean_beside_probe(subject, run, count)
+    async with _due_files(subject, run, count):
+        cost, renewals = await _clean(subject, run, count)
+    return [row | {"undisturbed_per_s": run.row(renewals, count, cost)["rate_per_s"]}]
+
+
+@asynccontextmanager
+async def _due_files(subject: Subject, run: Run, count: int) -> AsyncIterator[None]:
+    """Make files that are due, and check after the block that they are gone."""
     run.note(f"making {count} files and their leases")
     folder = subject.processes.files / subject.holder / secrets.token_hex(4)
     folder.mkdir(parents=True)
     for number in range(count):
         (folder / str(number)).write_bytes(b"garbage\n")
     await _make_due(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
-    row = await _clean_beside_probe(subject, run, count)
+    yield
     if left := list(folder.glob("*")):
         raise BenchError(f"the cluster reports everything as cleaned, but {len(left)} files still exist")
-    return [row]
 
 
 async def through_worker(subject: Subject, run: Run) -> list[Row]:
@@ -144,15 +155,18 @@ async def _make_due(subject: Subject, leases: Sequence[str]) -> None:
     await until_usage([subject.leader, subject.follower], CLEANED, "due", len(leases))
 
 
-async def _clean(subject: Subject, run: Run, things: int) -> tuple[Cost, Samples]:
+async def _clean(subject: Subject, run: Run, things: int, probe: Probe | None = None) -> tuple[Cost, Samples]:
     """Resume cleanups, and wait until all are done. Return their cost, and the renewals meanwhile."""
     watched = subject.follower if subject.processes.minio else subject.leader  # an older leader may be too busy
     resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
+    wait_s = LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN
     run.note("resuming cleanups")
     async with renewing(subject) as renewals:
-        with run.timed() as cost:
-            await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
-            await until_usage([watched], CLEANED, "resources", 0, wait_s=LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN)
+        await asyncio.sleep(CALLED_WITHIN_MS / 1_000)  # cleanups would yield to the acquire of that lease
+        async with in_background(*([probe.run(subject.acquire)] if probe else [])):
+            with run.timed() as cost:
+                await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
+                await until_usage([watched], CLEANED, "resources", 0, wait_s=wait_s)
     return cost, renewals
 
 
@@ -162,8 +176,7 @@ def renewal_figures(renewals: Samples) -> Row:
 
 async def _clean_beside_probe(subject: Subject, run: Run, count: int) -> Row:
     probe = Probe()
-    async with in_background(probe.run(subject.acquire)):
-        cost, renewals = await _clean(subject, run, count)
+    cost, renewals = await _clean(subject, run, count, probe)
     samples = probe.samples([], within=False)
     samples.errors += renewals.errors
     more = {

@@ -114,6 +114,7 @@ def test_cleanup_scenario_counts_all_files(environment: dict[str, str], tmp_path
     assert ended.returncode == 0, ended.stderr
     (row,) = json.loads(ended.stdout)
     assert (row["scenario"], row["in_flight"], row["operations"], row["errors"]) == ("cleanup", 1, 200, 0)
+    assert row["undisturbed_per_s"] > 0
     assert row["cleaned_ms"] > 0
     assert row["probe_operations"] > 0
     assert 0 < row["renewal_p99_ms"] <= row["renewal_max_ms"]
