@@ -1,9 +1,11 @@
 """Time short commands of this checkout against another one: compare_startup.py OTHER_CHECKOUT [PAIRS].
 
 Both run in turns on this interpreter, with compiled bytecode, against one node on free loopback ports. Each figure is a
-median of whole processes, and each ratio the median of the pairs' ratios.
+median of whole processes, and each ratio the median of the pairs' ratios. The last line has this checkout's
+figures as JSON.
 """
 
+import json
 import os
 import resource
 import subprocess
@@ -56,14 +58,18 @@ def timed(line: str, checkout: Path, folder: str, port: int) -> tuple[float, flo
 
 
 def main(other: Path, pairs: int) -> None:
+    rows = []
     with tempfile.TemporaryDirectory() as folder, one_node(folder) as port:
         for line in LINES:
+            name = line.partition(" a ")[0]
             _warm_up, *runs = ([timed(line, each, folder, port) for each in (HERE, other)] for _ in range(pairs + 1))
             for place, clock in enumerate(("wall", "CPU")):
                 ours, theirs = ([pair[side][place] for pair in runs] for side in (0, 1))
                 ratio = median(one / another for one, another in zip(ours, theirs, strict=True))
                 figures = f"{median(ours) * 1_000:4.0f} ms against {median(theirs) * 1_000:4.0f} ms, ratio {ratio:.2f}"
-                print(f"{line.partition(' a ')[0]:<14}{clock:<5}{figures}")
+                print(f"{name:<14}{clock:<5}{figures}")
+                rows.append({"command": name, "clock": clock, "took_ms": 1_000 * median(ours)})
+    print(json.dumps({"figures": rows}))
 
 
 if __name__ == "__main__":

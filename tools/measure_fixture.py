@@ -1,7 +1,7 @@
 """Time the fixture `garbagetruck_cluster` in real runs of pytest: measure_fixture.py [RUNS].
 
 Each test opens a session, leases ten resources, skips 30 days, and checks that nine were cleaned. A test's time is its
-setup, call and teardown. The first test's setup starts the node.
+setup, call and teardown. The first test's setup starts the node. The last line has the figures as JSON.
 """
 
 import json
@@ -56,6 +56,7 @@ def main() -> None:
     further_ms = [1_000 * sum(phases) for each in runs for phases in each[1:]]
     print(f"ready: median {median(ready_s):.2f} s, worst {max(ready_s):.2f} s of {len(ready_s)}")
     print(f"each further test: median {median(further_ms):.0f} ms, worst {max(further_ms):.0f} ms of {len(further_ms)}")
+    print(json.dumps({"figures": [{"ready_ms": 1_000 * median(ready_s), "further_ms": median(further_ms)}]}))
 
 
 if __name__ == "__main__":

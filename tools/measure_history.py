@@ -1,10 +1,11 @@
 """Measures the history in a folder and in PostgreSQL: `python tools/measure_history.py [ROWS]`.
 
-It starts its own server, and removes everything afterwards.
+It starts its own server, and removes everything afterwards. The last line has the searches' times as JSON.
 """
 
 import asyncio
 import hashlib
+import json
 import sys
 import tempfile
 import time
@@ -52,7 +53,8 @@ async def fill(storage: Storage, count: int) -> None:
     print(f"  append: {count / spent_s:,.0f} rows a second")
 
 
-async def search(storage: Storage, label: str, wanted: Search) -> None:
+async def search(storage: Storage, label: str, wanted: Search) -> float:
+    """Return the milliseconds of all pages."""
     after, found, pages_s = None, 0, list[float]()
     while after is not None or not pages_s:
         start_s = time.monotonic()
@@ -60,21 +62,27 @@ async def search(storage: Storage, label: str, wanted: Search) -> None:
         pages_s.append(time.monotonic() - start_s)
         after, found = page.next_after, found + len(page.found)
     print(f"  {label}: {found:,} rows in {sum(pages_s):.3f} s; the slowest page took {max(pages_s):.3f} s")
+    return 1_000 * sum(pages_s)
 
 
-async def measure(storage: Storage, count: int) -> None:
+async def measure(storage: Storage, count: int) -> dict[str, float]:
+    """Return the milliseconds of each search."""
     async with storage:
         await fill(storage, count)
         one = row(count // 2, count)
-        await search(storage, "name", Search(name=one.resource))
-        await search(storage, "prefix", Search(name_prefix=one.resource[:10]))
-        await search(storage, "target", Search(target=f"/srv/{one.resource}"))
-        await search(storage, "one hour", Search(since_ms=one.at_ms, until_ms=one.at_ms + 3_600_000))
-        await search(storage, "everything", Search(name_prefix="uploads/"))
+        searches = {
+            "name": Search(name=one.resource),
+            "prefix": Search(name_prefix=one.resource[:10]),
+            "target": Search(target=f"/srv/{one.resource}"),
+            "one hour": Search(since_ms=one.at_ms, until_ms=one.at_ms + 3_600_000),
+            "everything": Search(name_prefix="uploads/"),
+        }
+        took_ms = {label: await search(storage, label, wanted) for label, wanted in searches.items()}
         start_s = time.monotonic()
         while await storage.history.expire(FIRST, START_MS + PERIOD_MS // 10):
             pass
         print(f"  expire a tenth: {time.monotonic() - start_s:.3f} s")
+    return took_ms
 
 
 def bytes_in(folder: Path) -> int:
@@ -86,7 +94,7 @@ def main(count: int) -> None:
         root = Path(name)
         root.chmod(0o711)  # under root, the server runs as another user
         print("folder")
-        asyncio.run(measure(DirectoryStorage(root / "folder", "c", executor), count))
+        in_folder = asyncio.run(measure(DirectoryStorage(root / "folder", "c", executor), count))
         print(f"  {bytes_in(root / 'folder') / count / 0.9:.0f} bytes a row")
         server = EmbeddedPostgres(root / "postgres", find_binaries())
         server.start()
@@ -95,10 +103,11 @@ def main(count: int) -> None:
             tables = next(root.glob("postgres/*/base"))
             empty_bytes = bytes_in(tables)
             settings = PostgresSettings(dsn=server.dsn, password_file=server.password_file)
-            asyncio.run(measure(PostgresStorage(settings, "c"), count))
+            in_postgres = asyncio.run(measure(PostgresStorage(settings, "c"), count))
             print(f"  {(bytes_in(tables) - empty_bytes) / count:.0f} bytes a row")
         finally:
             server.stop()
+    print(json.dumps({"figures": [{"storage": "folder", **in_folder}, {"storage": "postgres", **in_postgres}]}))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 Of each 100 files, 1 is tracked, 1 kept, 8 young, 70 referenced and 20 unexplained; one more reference is missing. The
 counts are checked, and the import file is written. A second scan gets references in a wrong spelling, which all match
-nothing: that takes the most memory. The files are empty, and lie in TMPDIR.
+nothing: that takes the most memory. The files are empty, and lie in TMPDIR. The last line has the figures as JSON.
 """
 
 import json
@@ -68,8 +68,8 @@ def scan(root: Path, files: int, endpoints: str, spelling: str) -> tuple[dict[st
     return {each: fields[each]["count"] for each in [*CLASSES, "missing"]}, time.monotonic() - began_s, peak_mib
 
 
-def measure(files: int) -> None:
-    cluster = Throwaway()
+def measure(files: int) -> list[dict[str, object]]:
+    cluster, rows = Throwaway(), list[dict[str, object]]()
     try:
         cluster.start()
         endpoints = ",".join(node.api for node in cluster.nodes.values())
@@ -79,10 +79,12 @@ def measure(files: int) -> None:
             counts, took_s, peak_mib = scan(cluster.files, files, endpoints, spelling)
             assert spelling or counts == {**planted, "missing": files // len(CLASSES)}, counts
             print(f"{files:,} files, {title}: {took_s:.1f} s, {peak_mib:.0f} MiB", flush=True)  # its result
+            rows.append({"files": files, "misspelled": bool(spelling), "took_ms": 1_000 * took_s, "peak_mib": peak_mib})
     finally:
         cluster.stop()
+    return rows
 
 
 if __name__ == "__main__":
-    for size in [int(each) for each in sys.argv[1:]] or SIZES_DEFAULT:
-        measure(size)
+    sizes = [int(each) for each in sys.argv[1:]] or SIZES_DEFAULT
+    print(json.dumps({"figures": [row for size in sizes for row in measure(size)]}))

@@ -15,13 +15,15 @@ from garbagetruck.base.batching import batched
 from garbagetruck.client.session.stream import NO_ROOM_S
 from garbagetruck.v1 import lease_pb2, lease_pb2_grpc, session_pb2, session_pb2_grpc
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
+from tests.support.figures import print_figures
 from tests.support.waiting import eventually
 
-SESSIONS = 10_000
+SESSIONS = int(os.environ.get("IDLE_SESSIONS", "10000"))
 STREAMS_MAX = 5_000
+STREAMS = min(SESSIONS, STREAMS_MAX)
 SESSIONS_PER_CONNECTION = 50
 TTL_MS = 10_000
-MEASURED_S = 40
+MEASURED_S = SESSIONS / 250
 COST_FACTOR_MAX = 4
 
 
@@ -106,7 +108,8 @@ async def test_ten_thousand_sessions_are_cheap_and_delay_no_stop(tmp_path):
         retrying = asyncio.create_task(retry(groups[STREAMS_MAX // SESSIONS_PER_CONNECTION :]))
         (plain_cores, plain_mib), (cores, mib) = await costs(plain, streaming)
         retrying.cancel()
-        assert sum(not each.done() for each in streams) == STREAMS_MAX
+        assert sum(not each.done() for each in streams) == STREAMS
     print(f"without and with streams: {plain_cores:.3f} and {cores:.3f} cores, {plain_mib:.0f} and {mib:.0f} MiB")
+    print_figures(streams=STREAMS, connections=len(groups), added_cores=cores - plain_cores, added_mib=mib - plain_mib)
     assert cores < COST_FACTOR_MAX * plain_cores
     assert mib < COST_FACTOR_MAX * plain_mib

@@ -1,6 +1,7 @@
 """The console's pages and actions over plain HTTP, as a browser without scripts uses them."""
 
 import gc
+import os
 import time
 from urllib.parse import quote
 
@@ -14,6 +15,7 @@ from garbagetruck.cluster.observe.console import visit
 from garbagetruck.cluster.observe.console.rendering import templates
 from garbagetruck.v1 import namespace_pb2
 from tests.support.console import HOSTILE, MARKUP
+from tests.support.figures import print_figures
 from tests.support.orphans import claim, dead_letter, orphan, trashed
 from tests.support.waiting import eventually
 from tests.unit.observe.node import a_node
@@ -278,17 +280,18 @@ async def test_bad_requests_are_refused_and_change_nothing(site):
 
 @pytest.mark.long
 async def test_page_at_500k_leases_costs_less_than_taking_5k(site):
-    began_s = time.process_time()
-    for first in range(0, 550_000, 1_000):
+    leases = int(os.environ.get("CONSOLE_LEASES", "500000"))
+    taken, began_s = leases + leases // 10, time.process_time()
+    for first in range(0, taken, 1_000):
         fill(site, range(first, first + 1_000), holders=10_000)
         gc.freeze()
-    lease_ms = 1_000 * (time.process_time() - began_s) / 550_000
-    for first in range(500_000, 550_000, 250):
+    lease_ms = 1_000 * (time.process_time() - began_s) / taken
+    for first in range(leases, taken, 250):
         site.api.gateway.apply(ReleaseLeases(1_000, "default", tuple(f"l{n}" for n in range(first, first + 250))))
     await site.confirm(await site.get("/do/pause"))
     while site.machine.summary().orphaned:
         site.wait(100)
-    assert site.machine.summary().leases == 500_000
+    assert site.machine.summary().leases == leases
     site.api.peers.own = lambda: a_node(digest=site.machine.digest())  # as a real node does for a status
     spent_ms = {}
     for path in *PAGES, "/r/default/r7", "/holders?holder=h7", "/events?actor=x", "/do/resume":
@@ -296,6 +299,7 @@ async def test_page_at_500k_leases_costs_less_than_taking_5k(site):
         assert (await site.get(path)).status == 200
         spent_ms[path] = round(1_000 * (time.process_time() - began_s))
     print(spent_ms, f"{lease_ms:.3f} ms for a lease")
+    print_figures(quickest_ms=min(spent_ms.values()), slowest_ms=max(spent_ms.values()))
     assert max(spent_ms.values()) < 5_000 * lease_ms
 
 
