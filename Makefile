@@ -8,7 +8,8 @@ PYTHON ?= $(shell for candidate in python3 python3.14 python3.13 python3.12 pyth
 	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$candidate; break; }; done)
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 # The pins are complete, and Python compiles the few modules that are used when it imports them.
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-compile
+PIP := bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-compile
+PIP_INSTALL := $(VENV)/$(PIP)
 # Further arguments for pytest, given on the command line.
 PYTEST :=
 
@@ -19,13 +20,17 @@ PROGRAMS := $(VENV)/programs/.installed
 NODE_PACKAGES := $(VENV)/node/.installed
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
+ETCD := $(VENV)/etcd/.installed
+# The Pythons that `make measurements` compares. Each gets a folder with the name of its series, such as 3.12.
+PYTHON_PINS := 3.11.17 3.12.15 3.13.16 3.14.8
+PYTHONS := $(patsubst %,$(VENV)/pythons/%/.installed,$(basename $(PYTHON_PINS)))
 
 # Tests start hundreds of processes. Many containers set this variable, and each process would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick long up bench chaos disaster format format-check lint types imports proto proto-lint \
-	generated reference pytest unit deploy-check dist pins clean distclean
+.PHONY: help demo test quick long up bench measurements chaos disaster format format-check lint types imports proto \
+	proto-lint generated reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -41,6 +46,12 @@ up: $(RUNTIME) ## a three-node cluster in the foreground; Ctrl-C stops it
 # About six minutes. BENCH="--scenario acquire --duration 10s" runs a part; see docs/reference/measurements.md.
 bench: $(VENV)/.bench-installed ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
+
+# Takes up to an hour, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
+# and MEASUREMENTS=--help says more. The other Pythons are installed only for their own table.
+PYTHONS_IF_MEASURED = $(if $(filter pythons,$(or $(filter-out -%,$(MEASUREMENTS)),pythons)),$(PYTHONS))
+measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(ETCD) $(PYTHONS_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
+	$(BIN)/python -m tools.measurements $(MEASUREMENTS)
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
 # Each part has a time limit, and runs even if another has failed.
@@ -185,3 +196,14 @@ $(NODE_PACKAGES): client/node/package.json client/node/package-lock.json | $(BIN
 
 $(DEPLOY_PROGRAMS): tests/deploy/programs.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
+
+$(ETCD): tools/measurements/etcd.yml | $(BIN)/python
+	@$(CONDA_INSTALL)
+
+# Each runs this checkout with the pinned packages. `make measurements` names one that is missing before it begins.
+$(PYTHONS): $(VENV)/pythons/%/.installed: requirements.txt deploy/requirements-build.txt | $(BIN)/python
+	@test -n "$(CONDA)" && rm -rf $(@D) && echo "Installing Python $*" \
+		&& "$(CONDA)" create --yes --quiet --prefix "$(abspath $(@D))" --override-channels --channel conda-forge \
+			python=$(filter $*.%,$(PYTHON_PINS)) pip >/dev/null \
+		&& $(@D)/$(PIP) $(addprefix --requirement ,$^) && $(@D)/$(PIP) --no-build-isolation --editable . && touch $@ \
+		|| echo "Python $* was not installed, which takes micromamba, mamba or conda."
