@@ -456,9 +456,6 @@ class Queries:
         """See `witnesses.quiet_ms`."""
         return witnesses.quiet_ms(self._state, resource)
 
-    def fleet_brake_holds(self, namespace: Namespace) -> bool:
-        return brakes.fleet_holds(self._state, namespace)
-
     @property
     def holders(self) -> int:
         """How many holders have leases, over all namespaces."""
@@ -484,9 +481,6 @@ class Queries:
     def wait_left_ms(self, namespace: str) -> int | None:
         """Likewise, of one namespace's wait."""
         return quarantine.left_ms(self._state, namespace)
-
-    def may_end_wait(self, namespace: str) -> bool:
-        return quarantine.may_end_early(self._state, namespace)
 
     @property
     def was_restored_recently(self) -> bool:
