@@ -163,6 +163,7 @@ async def _clean(subject: Subject, run: Run, things: int, probe: Probe | None = 
     run.note("resuming cleanups")
     async with renewing(subject) as renewals:
         await asyncio.sleep(CALLED_WITHIN_MS / 1_000)  # cleanups would yield to the acquire of that lease
+        renewals.latencies_ns.clear()
         async with in_background(*([probe.run(subject.acquire)] if probe else [])):
             with run.timed() as cost:
                 await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)

@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 import structlog
@@ -71,7 +72,7 @@ class _Leadership:
     batches: set[asyncio.Task[None]] = field(default_factory=set)
     """The pipeline's tasks. Each attempt is in one of them."""
     backlogs: dict[str, Backlog] = field(default_factory=dict)
-    """By handler, while more of its cleanups could start than a small step takes."""
+    """By handler, while more of its cleanups wait than a small step takes."""
 
 
 class _Started(NamedTuple):
@@ -272,9 +273,8 @@ class CleanupExecutor:
         while True:
             leadership.wake.clear()
             self._fill(leadership)
-            wait_s = self._rates.wait_s()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(wait_s or STEP_S_MAX, STEP_S_MAX) if leadership.backlogs else wait_s):
+                async with asyncio.timeout(self._rates.wait_s()):
                     await leadership.wake.wait()
 
     def _fill(self, leadership: _Leadership) -> None:
@@ -286,28 +286,31 @@ class CleanupExecutor:
         if len(self._resting) >= self._settings.resting_max:
             return
         running, waiting = self.running, self._ledger.waiting_counts()
-        backlogs = self._plan_steps(waiting, leadership.backlogs)
+        before = self._plan_steps(leadership, waiting)
         self._fill_workers(leadership)
         if waiting and self._slots.free:
             self._fill_slots(leadership)
             leadership.idle = self.running == running
-        # What is paused, or has no worker, waits too. It is a backlog only if it has filled the step.
-        leadership.backlogs = {
-            handler: backlog
-            for handler, backlog in backlogs.items()
-            if self._running[handler] >= min(SMALL_STEP, self._running_max[handler])
-        }
+        for handler, backlog in leadership.backlogs.items():
+            if started := self._running[handler] - before[handler]:
+                backlog.began(waiting[handler] - started, self._monotonic_ns() / NS_PER_S)
+                asyncio.get_running_loop().call_later(STEP_S_MAX + BUSY_POLL_S, self._wake)
 
-    def _plan_steps(self, waiting: Mapping[str, int], before: Mapping[str, Backlog]) -> dict[str, Backlog]:
-        """Bound the attempts of each handler for which more cleanups wait than a small step takes."""
-        backlogs, self._running_max = {}, {}
+    def _plan_steps(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
+        """Bound the attempts of each handler that has a backlog. Return how many each of them runs so far."""
+        known, leadership.backlogs, self._running_max, running = leadership.backlogs, {}, {}, {}
         for handler, count in waiting.items():
             if count > SMALL_STEP:
-                running, now_s = self._running[handler], self._monotonic_ns() / NS_PER_S
-                backlog = backlogs[handler] = before.get(handler) or Backlog(count, now_s)
-                step = backlog.step(count, running, now_s)
-                self._running_max[handler] = min(running + step, SLOTS_MAX) if self._ledger.has_callers() else SLOTS_MAX
-        return backlogs
+                backlog = leadership.backlogs[handler] = known.get(handler) or Backlog()
+                running[handler], now_s = self._running[handler], self._monotonic_ns() / NS_PER_S
+                step = backlog.step(count, self._count_since(handler, now_s - STEP_S_MAX), now_s)
+                if self._ledger.has_callers():
+                    self._running_max[handler] = min(running[handler] + step, SLOTS_MAX)
+        return running
+
+    def _count_since(self, handler: str, since_s: float) -> int:
+        latest = takewhile(lambda each: each.at_ns > since_s * NS_PER_S, reversed(self._started.values()))
+        return sum(each.handler == handler for each in latest)
 
     def _fill_slots(self, leadership: _Leadership) -> None:
         now_s, batch_max = self._monotonic_ns() / NS_PER_S, self._settings.file_attempts_max
@@ -324,7 +327,7 @@ class CleanupExecutor:
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)
             assert registered is not None, "only registered handlers are asked for"
-            if self._rates.may(handler) and self._slots.take(handler, ahead[handler]):
+            if self._slots.take(handler, ahead[handler]):
                 self._start(leadership, resource, registered, partial(self._slots.give_back, handler))
 
     def _fill_workers(self, leadership: _Leadership) -> None:

@@ -7,13 +7,13 @@ Must not know: what an attempt does.
 """
 
 import heapq
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
 
 T = TypeVar("T")
@@ -115,10 +115,6 @@ class Slots:
         share = max(1, self._slots_max // max(1, len(handlers_max)))
         self._handlers_max = {name: min(self._slots_max, bound or share) for name, bound in handlers_max.items()}
 
-    def in_use(self, handler: str) -> int:
-        """How many slots a handler occupies."""
-        return self._in_use[handler]
-
     def has_slot(self, handler: str) -> bool:
         """Whether a slot is free for the handler."""
         used = self._in_use[handler]
@@ -205,37 +201,45 @@ SMALL_STEP = 48
 STEP_S_MAX = 0.1
 """Attempts that take longer are waiting for their store, and delay no call. The next step starts beside them."""
 HURRY_FACTOR = 4
+STILL_S = 5.0
+"""A backlog that has not changed by a step for so long is paused, or has no worker. It then counts as a new one."""
 
 
+@dataclass(slots=True)
 class Backlog:
-    """How many of a handler's waiting cleanups start at once while calls arrive. It lasts until they are worked off.
+    """How many of a handler's waiting cleanups start at once while calls arrive.
 
     A step takes `SMALL_STEP` cleanups more than have fallen due since the step before. So under an even load, the
     backlog shrinks with every step. Bursts can outrun that, so a new peak lifts the limit for `HURRY_FACTOR` times as
-    long as the peak before it stood. That is no time for a single burst, and ever longer for bursts that pile up.
+    long as was spent on the peak before. That is no time for a single burst, and ever longer for bursts that pile up.
     """
 
-    def __init__(self, waiting: int, now_s: float) -> None:
-        self._hurry_until_s = self._peak_s = self._step_ends_s = now_s
-        self._peak = self._left = waiting
-        self._running_before = 0
+    _left: float = math.inf
+    _peak: int = 0
+    _cleaned_since_s: float = math.inf
+    _changed_to: int = 0
+    _changed_s: float = -math.inf
+    _hurry_until_s: float = 0.0
 
     def hurry(self, for_s: float, now_s: float) -> None:
         self._hurry_until_s = max(self._hurry_until_s, now_s + for_s)
 
-    def step(self, waiting: int, running: int, now_s: float) -> int:
-        """How many attempts may start now: none while the step before is under way."""
+    def step(self, waiting: int, fresh: int, now_s: float) -> int:
+        """How many attempts may start now. `fresh`: the running ones that have started within `STEP_S_MAX`."""
+        if now_s - self._changed_s > STILL_S:
+            self._left, self._peak, self._cleaned_since_s, self._hurry_until_s = math.inf, waiting, math.inf, now_s
+        if abs(waiting - self._changed_to) >= SMALL_STEP:
+            self._changed_to, self._changed_s = waiting, now_s
         if waiting > self._peak:
-            self.hurry(HURRY_FACTOR * (now_s - self._peak_s), now_s)
-            self._peak, self._peak_s = waiting, now_s
+            self.hurry(HURRY_FACTOR * (now_s - self._cleaned_since_s), now_s)
+            self._peak, self._cleaned_since_s = waiting, math.inf
         if now_s < self._hurry_until_s:
-            self._left = waiting
             return SLOTS_MAX
-        if running > self._running_before and now_s < self._step_ends_s:
-            return 0
-        size = min(SMALL_STEP + max(0, waiting - self._left), BATCH_MAX)
-        self._left, self._running_before, self._step_ends_s = waiting - size, running, now_s + STEP_S_MAX
-        return size
+        return 0 if fresh >= SMALL_STEP else SMALL_STEP - fresh + int(max(0, waiting - self._left))
+
+    def began(self, left: int, now_s: float) -> None:
+        """Record a step after which so many cleanups still wait."""
+        self._left, self._cleaned_since_s = left, min(self._cleaned_since_s, now_s)
 
 
 class Rates:

@@ -89,14 +89,14 @@ class Dispatcher:
     def matches(self, registered: Registered, choose: Choose) -> Iterator[Match]:
         """The attempts of one handler that can start now."""
         name = registered.settings.name
-        waiting = self._ledger.waiting_by_host(name)
-        hosts = self._roster.hosts(name) if isinstance(registered.handler, WorkerHandler) else ()
-        for host in [each for each in hosts if each in waiting]:
-            yield from self._for_workers(registered, host, choose)
         now_ns = self._monotonic_ns()
         for line in [line for line, from_ns in self._overdue.items() if line.handler == name and from_ns <= now_ns]:
             if self._without_worker < WITHOUT_WORKER_MAX:
                 yield from self._for_giving_up(registered, line, choose)
+        waiting = self._ledger.waiting_by_host(name)
+        hosts = self._roster.hosts(name) if isinstance(registered.handler, WorkerHandler) else ()
+        for host in [each for each in hosts if each in waiting]:
+            yield from self._for_workers(registered, host, choose)
 
     def waiting_for_worker(self, handler: str) -> int:
         """How many of a worker handler's cleanups have no worker. Its cost does not grow with the absent hosts."""

@@ -84,6 +84,8 @@ class FakeLedger(Ledger):
         self.proposals: list[tuple[CleanupOperation, ...]] = []
         self.leading = True
         self.is_called = False
+        self.paused: set[str] = set()
+        """Namespaces whose cleanups are counted as waiting, but not offered."""
         self.now_ms = 1_000
         self.token = 100
         self.before_proposal: Callable[[Sequence[CleanupOperation]], Awaitable[None]] | None = None
@@ -144,7 +146,7 @@ class FakeLedger(Ledger):
         found: dict[str, list[Resource]] = {}
         for resource in self.due.values():
             assert resource.cleanup is not None
-            if resource.cleanup.handler == handler:
+            if resource.cleanup.handler == handler and resource.namespace not in self.paused:
                 found.setdefault(resource.namespace, []).append(resource)
         self.asked.append(handler)
         return {namespace: map(self._look, resources) for namespace, resources in found.items()}

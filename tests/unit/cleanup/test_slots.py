@@ -22,7 +22,7 @@ def test_own_limit_replaces_share_within_total() -> None:
     assert sum(slots.take("a") for _ in range(5)) == 1
     assert sum(slots.take("b") for _ in range(5)) == 3, "all that are left"
     slots.give_back("a")
-    assert slots.in_use("a") == 0
+    assert slots.free == 1
     assert not slots.take("b"), "it is kept for a"
     assert slots.take("a")
 

@@ -68,21 +68,52 @@ async def test_slots_still_bound_a_step():
     assert await steps_of(Stage(called(*backlog(100)), slots={"probe": 25}), 100) == [25] * 4
 
 
-async def test_i4_hanging_step_does_not_hold_back_the_next():
-    async def hang_at_first(call):
-        if int(call.resource) < SMALL_STEP:
-            await asyncio.Event().wait()
+def hanging(prefix, goes_on=None):
+    async def clean(call):
+        if call.resource.startswith(prefix):
+            await (goes_on or asyncio.Event()).wait()
         return CleanupResult.done()
 
     handler = ProbeHandler()
-    handler.on_clean = hang_at_first
-    stage = Stage(called(*backlog(200)), {"probe": handler}, WIDE)
+    handler.on_clean = clean
+    return {"probe": handler}
+
+
+async def pass_s(stage, span_s):
+    stage.clock.advance_ms(round(1_000 * span_s))
+    asyncio.get_running_loop().advance(span_s)
+    await turns(50)
+
+
+async def test_i4_hanging_step_holds_back_the_next_only_briefly():
+    stage = Stage(called(*backlog(SMALL_STEP, prefix="slow"), *backlog(152)), hanging("slow"), WIDE)
     async with leading(stage):
         await turns()
+        await pass_s(stage, 0.8 * STEP_S_MAX)
+        stage.ledger.add()  # another entry was applied
+        await turns()
         assert steps(stage.ledger) == [48]
-        stage.clock.advance_ms(101)
-        await stage.ledger.reports_reach(200 - SMALL_STEP)
+        await pass_s(stage, 0.3 * STEP_S_MAX)
+        assert len(steps(stage.ledger)) > 1
+        await stage.ledger.reports_reach(152)
     assert steps(stage.ledger) == [48, 48, 48, 48, 8]
+
+
+async def test_steps_do_not_go_on_overlapping_after_a_slow_one():
+    async def clean(call):
+        await (first if int(call.resource) < SMALL_STEP else asyncio.Event()).wait()
+        return CleanupResult.done()
+
+    first, handler = asyncio.Event(), ProbeHandler()
+    handler.on_clean = clean
+    stage = Stage(called(*backlog(500)), {"probe": handler}, WIDE)
+    async with leading(stage):
+        await turns()
+        await pass_s(stage, 1.1 * STEP_S_MAX)
+        first.set()
+        await stage.ledger.reports_reach(SMALL_STEP)
+        await turns()
+        assert steps(stage.ledger) == [48, 48]
 
 
 async def test_i4_small_steps_starve_no_namespace_or_handler():
@@ -93,17 +124,53 @@ async def test_i4_small_steps_starve_no_namespace_or_handler():
     assert [each.resource for each in stage.ledger.reports[: SMALL_STEP + 1]].count("lone") == 2
 
 
-async def test_what_could_not_start_has_not_aged_the_backlog():
-    ledger = called(*backlog(100))
-    ledger.breakers["probe"] = "it failed"
+async def test_sudden_backlog_yields_beside_paused_and_long_cleanups():
+    ledger = called(*backlog(100, namespace="paused"), *backlog(50, prefix="slow"))
+    ledger.paused.add("paused")
+    stage = Stage(ledger, hanging("slow"), WIDE)
+    async with leading(stage):
+        await turns()
+        for _ in range(25):
+            await pass_s(stage, 1)
+            ledger.add()
+        ledger.add(*backlog(400))
+        await ledger.reports_reach(400)
+    assert steps(ledger)[:2] == [48, 2]
+    assert max(steps(ledger)) == SMALL_STEP
+
+
+async def test_backlog_that_grew_during_a_pause_yields():
+    ledger = called(*backlog(100, prefix="early"))
+    ledger.paused.add("default")
     stage = Stage(ledger, settings=WIDE)
     async with leading(stage):
         await turns()
-        stage.clock.advance_ms(3_600_000)
-        ledger.breakers.clear()
-        ledger.add(*backlog(100, prefix="new-"))
-        await ledger.reports_reach(200)
-    assert steps(ledger) == [48, 48, 48, 48, 8]
+        await pass_s(stage, 2)
+        ledger.add(*backlog(400))
+        await pass_s(stage, 1)
+        ledger.paused.clear()
+        ledger.add()
+        await ledger.reports_reach(500)
+    assert max(steps(ledger)) == SMALL_STEP
+
+
+async def test_i4_backlog_that_grew_while_claims_were_blocked_gets_large_steps():
+    async def block_claims(_operations):
+        if len(ledger.proposals) == 1:
+            ledger.paused.add("default")  # as while a burst of expiries could still engage a brake
+
+    ledger = called(*backlog(200))
+    ledger.after_proposal = block_claims
+    stage = Stage(ledger, settings=WIDE)
+    async with leading(stage):
+        await ledger.reports_reach(SMALL_STEP)
+        await pass_s(stage, 1)
+        ledger.add(*backlog(616, prefix="burst"))
+        await pass_s(stage, 0.5)
+        ledger.paused.clear()
+        ledger.add()
+        await ledger.reports_reach(816)
+    assert steps(ledger) == [48, 256, 256, 256]
 
 
 @pytest.mark.parametrize(
@@ -145,9 +212,11 @@ def clean(due_by, seconds):
     now_s, done, taken, present = 0.0, 0, [], None
     while now_s < seconds:
         size = waiting = int(due_by(now_s)) - done
-        present = (present or Backlog(waiting, now_s)) if waiting > SMALL_STEP else None
+        present = (present or Backlog()) if waiting > SMALL_STEP else None
         if present:
             size = min(present.step(waiting, 0, now_s), waiting, BATCH_MAX)
+            present.began(waiting - size, now_s)
+            present.step(waiting - size, size, now_s)  # the executor looks again when the claims are applied
         taken.append((now_s, waiting, size))
         now_s, done = now_s + FIXED_S + size * EACH_S, done + size
     return taken

@@ -535,6 +535,17 @@ async def test_i4_long_absence_makes_dead_letters(host, named):
         assert can_be_leased(place, "0")
 
 
+async def test_i4_backlog_of_one_host_delays_no_dead_letter_of_another():
+    """Here a rate is the scarce thing. While calls arrive, the small step is."""
+    async with workplace(absent_max="1m", rate=Rate(1, 1_000, 1)) as place:
+        place.orphan("p", HOST_A)
+        await place.pass_s(85)
+        place.orphans(30, HOST_B, "b")
+        (await place.join(HOST_B, concurrency=30)).stay()
+        await place.pass_s(9)
+        assert place.find("p").state is ResourceState.DEAD_LETTER
+
+
 async def test_new_leader_waits_for_absent_workers():
     async with workplace(absent_max="1m") as place:
         place.orphan("p", HOST_A)
