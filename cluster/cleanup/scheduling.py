@@ -196,8 +196,8 @@ class Pace:
         self._earned = 0
 
 
-SMALL_STEP = 48
-"""A call waits for about one step of cleanups. Each step costs two log entries, so smaller ones delete far less."""
+SMALL_STEP = 64
+"""A call waits for about half a step of cleanups. Each step costs two log entries, so smaller ones delete far less."""
 STEP_S_MAX = 0.1
 """Attempts that take longer are waiting for their store, and delay no call. The next step starts beside them."""
 HURRY_FACTOR = 4

@@ -41,7 +41,7 @@ async def test_backlog_yields_until_the_calls_end(cluster):
         large = await entries(128, 1024)
         await truck.acquire("called", holder="h", ttl=600)
         await truck.cleanups.resume(reason="test")
-        while await entries(32, 64) < 30:
+        while await entries(32, 64) < 24:
             await truck.acquire("called", holder="h", ttl=600)
         assert await entries(128, 1024) == large
         assert left() > FILES / 2

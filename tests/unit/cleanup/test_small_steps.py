@@ -38,7 +38,7 @@ async def steps_of(stage, count):
 
 
 async def test_steps_are_small_while_calls_arrive():
-    assert await steps_of(Stage(called(*backlog(200)), settings=WIDE), 200) == [48, 48, 48, 48, 8]
+    assert await steps_of(Stage(called(*backlog(200)), settings=WIDE), 200) == [64, 64, 64, 8]
 
 
 async def test_steps_are_large_when_nobody_calls():
@@ -51,7 +51,7 @@ async def test_steps_follow_the_callers():
 
     ledger = FakeLedger(*backlog(700))
     ledger.before_proposal = call_in_between
-    assert await steps_of(Stage(ledger, settings=WIDE), 700) == [256, 48, 48, 256, 92]
+    assert await steps_of(Stage(ledger, settings=WIDE), 700) == [256, 64, 64, 256, 60]
 
 
 async def test_a_step_also_takes_what_has_fallen_due():
@@ -59,9 +59,9 @@ async def test_a_step_also_takes_what_has_fallen_due():
         if isinstance(operations[0], ClaimCleanup) and (number := len(steps(ledger))) < 3:
             ledger.add(*backlog(10, prefix=f"new-{number}-"))
 
-    ledger = called(*backlog(200))
+    ledger = called(*backlog(250))
     ledger.after_proposal = add_ten
-    assert await steps_of(Stage(ledger, settings=WIDE), 220) == [48, 58, 58, 48, 8]
+    assert await steps_of(Stage(ledger, settings=WIDE), 270) == [64, 74, 74, 58]
 
 
 async def test_slots_still_bound_a_step():
@@ -86,17 +86,17 @@ async def pass_s(stage, span_s):
 
 
 async def test_i4_hanging_step_holds_back_the_next_only_briefly():
-    stage = Stage(called(*backlog(SMALL_STEP, prefix="slow"), *backlog(152)), hanging("slow"), WIDE)
+    stage = Stage(called(*backlog(SMALL_STEP, prefix="slow"), *backlog(136)), hanging("slow"), WIDE)
     async with leading(stage):
         await turns()
         await pass_s(stage, 0.8 * STEP_S_MAX)
         stage.ledger.add()  # another entry was applied
         await turns()
-        assert steps(stage.ledger) == [48]
+        assert steps(stage.ledger) == [64]
         await pass_s(stage, 0.3 * STEP_S_MAX)
         assert len(steps(stage.ledger)) > 1
-        await stage.ledger.reports_reach(152)
-    assert steps(stage.ledger) == [48, 48, 48, 48, 8]
+        await stage.ledger.reports_reach(136)
+    assert steps(stage.ledger) == [64, 64, 64, 8]
 
 
 async def test_steps_do_not_go_on_overlapping_after_a_slow_one():
@@ -113,7 +113,7 @@ async def test_steps_do_not_go_on_overlapping_after_a_slow_one():
         first.set()
         await stage.ledger.reports_reach(SMALL_STEP)
         await turns()
-        assert steps(stage.ledger) == [48, 48]
+        assert steps(stage.ledger) == [64, 64]
 
 
 async def test_i4_small_steps_starve_no_namespace_or_handler():
@@ -125,7 +125,7 @@ async def test_i4_small_steps_starve_no_namespace_or_handler():
 
 
 async def test_sudden_backlog_yields_beside_paused_and_long_cleanups():
-    ledger = called(*backlog(100, namespace="paused"), *backlog(50, prefix="slow"))
+    ledger = called(*backlog(100, namespace="paused"), *backlog(70, prefix="slow"))
     ledger.paused.add("paused")
     stage = Stage(ledger, hanging("slow"), WIDE)
     async with leading(stage):
@@ -135,7 +135,7 @@ async def test_sudden_backlog_yields_beside_paused_and_long_cleanups():
             ledger.add()
         ledger.add(*backlog(400))
         await ledger.reports_reach(400)
-    assert steps(ledger)[:2] == [48, 2]
+    assert steps(ledger)[:2] == [64, 6]
     assert max(steps(ledger)) == SMALL_STEP
 
 
@@ -165,12 +165,12 @@ async def test_i4_backlog_that_grew_while_claims_were_blocked_gets_large_steps()
     async with leading(stage):
         await ledger.reports_reach(SMALL_STEP)
         await pass_s(stage, 1)
-        ledger.add(*backlog(616, prefix="burst"))
+        ledger.add(*backlog(632, prefix="burst"))
         await pass_s(stage, 0.5)
         ledger.paused.clear()
         ledger.add()
-        await ledger.reports_reach(816)
-    assert steps(ledger) == [48, 256, 256, 256]
+        await ledger.reports_reach(832)
+    assert steps(ledger) == [64, 256, 256, 256]
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ async def test_steps_are_large_below_the_floor(monkeypatch, figures, is_large):
     measured, ledger = asyncio.Event(), called(*backlog(400))
     ledger.before_proposal = wait_for_measurement
     taken = await steps_of(Stage(ledger, {"probe": OnDisk()}, WIDE, kind="file"), 400)
-    assert (max(taken) > 4 * SMALL_STEP) is is_large
+    assert (max(taken) > 3 * SMALL_STEP) is is_large
     assert taken[0] == SMALL_STEP
 
 
@@ -237,7 +237,7 @@ def test_i4_even_load_is_cleaned_within_a_second():
 
 
 def test_backlog_shrinks_beside_a_load_that_small_steps_cannot_clean():
-    rate = 0.75 * RATE_MAX
+    rate = 0.8 * RATE_MAX
     assert rate > SMALL_STEP / (FIXED_S + SMALL_STEP * EACH_S)
     assert clean(lambda now_s: 10_000 + rate * now_s, 30)[-1][1] < BATCH_MAX
 
