@@ -1,5 +1,8 @@
 """A real leader cleans in small steps while a follower forwards calls to it, and in large ones afterwards."""
 
+import re
+
+import aiohttp
 import pytest
 
 import garbagetruck
@@ -16,8 +19,9 @@ async def test_backlog_yields_until_the_calls_end(cluster):
 
     async def entries(above, up_to):
         """How many entries had so many operations."""
-        name = 'garbagetruck_batch_operations_bucket{{le="{}.0"}}'
-        return await cluster.metric(leader, name.format(up_to)) - await cluster.metric(leader, name.format(above))
+        async with aiohttp.ClientSession() as http, http.get(f"http://{cluster.nodes[leader].http}/metrics") as answer:
+            buckets = dict(re.findall(r'batch_operations_bucket{le="(\d+).0"} (\S+)', await answer.text()))
+        return float(buckets[str(up_to)]) - float(buckets[str(above)])
 
     def left():
         return len(list(cluster.files.glob("due-*")))
