@@ -66,8 +66,8 @@ def cleanups(plan: Plan) -> Table:
 
 
 def expiry(plan: Plan) -> Table:
-    count = plan.size(30_000, 200)
-    taken = plan.take(bench("mass-expiry", 150, operations=count))
+    count = plan.size(100_000, 200)
+    taken = plan.take(bench("mass-expiry", 350, operations=count))
     many, one = cases = taken.where(holders=count), taken.where(holders=1)
     cleaned = ("never: the brake engages" if each.has("brake") else each.time("cleaned_ms") for each in cases)
     times = {
@@ -217,10 +217,10 @@ def size(plan: Plan) -> Table:
 
 
 def _snapshots(plan: Plan) -> list[Line]:
-    leases, copied = plan.size((1_000_000, 100_000), (20_000, 1_000))
+    leases, copied = plan.size((1_000_000, 1_000_000), (20_000, 1_000))
     hurry = plan.size({}, {"scenarios.RENEWALS_PER_S": 10**6, "scenarios.CALM_NS": 10**9})
     memory = plan.take(bench("memory", 350, operations=leases, constants=hurry, needs=plan.size(("memory",), ())))
-    copies = plan.take(bench("copies", 70, operations=copied, needs=("postgres",)))
+    copies = plan.take(bench("copies", 400, operations=copied, needs=plan.size(("postgres", "memory"), ("postgres",))))
     within, without = memory.time("probe_p99_ms_within"), memory.time("probe_p99_ms_without")
     return [
         (
