@@ -117,7 +117,7 @@ class ClientThread(threading.Thread):
             self._stuck_s += min(now_s - self._checked_s, CHECK_S)
             self._checked_s = now_s
             self.loop.call_soon_threadsafe(self._note_progress)
-        if self._stuck_s > STUCK_S_MAX and _program_on(self) is None:
+        if self._stuck_s > CHECK_S and _program_on(self) is None:
             self._stuck_s = 0.0  # an import is only slow, as in a throttled container
         if self._stuck_s <= STUCK_S_MAX:
             return ""

@@ -327,13 +327,13 @@ def output_of(source):
 
 @pytest.mark.parametrize(
     ("event", "slow", "told"),
-    [("import", "time.sleep(1)", "done"), ("import", "Stuck()", "stuck in a finalizer"), ("", "0", "thread is stuck")],
+    [("import", "time.sleep(2)", "done"), ("import", "Stuck()", "stuck in a finalizer"), ("", "0", "thread is stuck")],
 )
 def test_only_a_slow_import_is_waited_for(truck, event, slow, told):
     """The last case blocks the thread without a frame of the program, as a finalizer in C does."""
     out, _ = output_of(f"""
         from garbagetruck.client.connection import portal, process
-        process.STUCK_S_MAX = process.CHECK_S = portal.CHECK_S = 0.3
+        process.STUCK_S_MAX, process.CHECK_S, portal.CHECK_S = 1.0, 0.1, 0.1
         class Stuck:
             def __del__(self): time.sleep(3)
         sys.addaudithook(lambda event, given: event == "{event}" and given[0] == "grpc._channel" and {slow})
