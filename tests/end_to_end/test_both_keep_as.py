@@ -13,6 +13,7 @@ from garbagetruck import Cleanup, temp_dir, temp_file
 from tests.end_to_end.apps import refuses
 from tests.end_to_end.client_drivers import Failed
 from tests.integration.temporary.support import contents, goes, mode_of, standing
+from tests.support.copying import copy_live_root
 from tests.support.waiting import until
 from tests.unit.api.callers import token
 
@@ -184,7 +185,7 @@ def test_i14_link_into_a_temporary_thing_is_noticed(app, folder, links, is_refus
             refuses("^INVALID_ARGUMENT .*/link is a link to", work.keep_as, folder / "result")
         else:
             with app.temp_dir(folder) as twin:
-                shutil.copytree(work, twin, symlinks=True, dirs_exist_ok=True)
+                copy_live_root(work, twin, symlinks=True, dirs_exist_ok=True)
                 twin.keep_as(folder / "result")
         work.keep()
         assert (str(other) in str(app.warnings), bool(app.warnings)) == (warns, warns)

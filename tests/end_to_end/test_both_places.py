@@ -1,7 +1,6 @@
 """For both clients, a place is what the kernel and the cluster say: links, bind mounts, users, and copied roots."""
 
 import os
-import shutil
 import subprocess
 import tempfile
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.apps import refuses
 from tests.integration.temporary.support import contents, goes, holders, mode_of, node_of, standing
 from tests.programs import program
+from tests.support.copying import copy_live_root
 from tests.support.waiting import until
 from tests.unit.api.callers import token
 
@@ -295,7 +295,7 @@ def test_i16_i17_copy_of_a_workers_root_is_refused(app, admin, tmp_path, monkeyp
     (root := tmp_path / "scratch").mkdir()
     monkeypatch.setenv("GARBAGETRUCK_DIR", str(root))
     with worker_at(root, admin):
-        copy = shutil.copytree(root, tmp_path / "copy")
+        copy = copy_live_root(root, tmp_path / "copy")
         with app.temp_dir() as work, app.use(work):
             assert (work.path.parent, work.path.exists()) == (root, True)
             refuses("^INVALID_ARGUMENT .*only a copy", app.temp_dir, copy)
