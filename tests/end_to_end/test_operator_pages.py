@@ -53,14 +53,14 @@ def lose_holders(reader, namespaces, obstacle):
 
 
 def test_brake_and_breaker_commands_work(reader):
-    release, adjust, (adjust_fleet, release_fleet), close = (
+    release, lengthen, adjust, (adjust_fleet, release_fleet), close = (
         each.commands for each in blocks("docs/operations/brakes.md")
     )
     lose_holders(reader, ["default"] * 3, "brake")
     assert "r2" in reader.run(*release)
     until(lambda: not listed(reader))
 
-    reader.run(*adjust, adjust_fleet)
+    reader.run(*lengthen, *adjust, adjust_fleet)
     lose_holders(reader, [f"team-{number}" for number in range(10)], "fleet_brake")
     reader.run(release_fleet)
     until(lambda: not listed(reader))
