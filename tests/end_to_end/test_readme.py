@@ -1,24 +1,20 @@
-"""Runs the README's example on three nodes, with a TTL that is quicker to wait for."""
-
-import re
-from fnmatch import fnmatchcase
+"""Runs the README's program on three nodes."""
 
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures import pages
 from tests.integration.cleanup.manual import blocks
+from tests.support.waiting import until
 
 
-def test_file_of_the_killed_program_goes(shared, tmp_path):
+def test_only_the_kept_copy_stays(shared, tmp_path):
     (program,) = blocks(ROOT / "README.md", "python")
-    (block,) = pages.blocks("README.md", skip=["make "])
-    (tmp_path / "crash.py").write_text(program.replace("temp_file(", 'temp_file(ttl="1s", '))
-    reader = pages.Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme", LC_ALL="C.UTF-8")
-    # The pause lets even a slow machine see the file.
-    reader.replace |= {"sleep 2": "garbagetruck cleanup resume --yes > /dev/null; sleep 0.2"}
+    (tmp_path / "readme.py").write_text(program)
+    folder = shared.files / "readme"
+    reader = pages.Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme", GARBAGETRUCK_DIR=str(folder))
 
-    reader.run("garbagetruck namespace set", "garbagetruck cleanup pause")
-    output = reader.run(*block.commands)
-    (file,) = {line for line in output.splitlines() if line.startswith(str(shared.files))}
-    assert output.endswith(f"ls: cannot access '{file}': No such file or directory\n")
-    (shown,) = set(re.findall(r"/files/(\S+\.txt)", (ROOT / "README.md").read_text(encoding="utf-8")))
-    assert fnmatchcase(file.rpartition("/")[2], shown.replace("…", "*"))
+    reader.run("garbagetruck namespace set", "garbagetruck cleanup pause", "python readme.py")
+    assert len(list(folder.iterdir())) == 3
+    reader.run("garbagetruck cleanup resume --yes")
+
+    until(lambda: [each.name for each in folder.iterdir()] == ["avatar.jpg"])
+    assert (folder / "avatar.jpg").read_bytes() == b"a picture"

@@ -10,7 +10,7 @@ import pytest
 from tests.architecture.checkout import ROOT
 from tests.support.waiting import until
 from tools.measurements import __main__ as program
-from tools.measurements import machine, page, results, running
+from tools.measurements import machine, page, results, running, summary
 from tools.measurements.commands import Command, Disturbed, Ended, Unusable, read_bench, read_chaos, read_figures
 from tools.measurements.figures import Plan, Rounds, Table, number, time
 from tools.measurements.tables import PYTHONS, TABLES
@@ -237,3 +237,9 @@ def test_rounds_give_the_median_the_range_and_ratios_within_each():
 def test_figures_are_rounded():
     assert [*map(number, (0, 0.864, 3.31, 57.4, 844, 14_412))] == ["0", "0.86", "3.3", "57", "844", "14,400"]
     assert [*map(time, (0.7, 209.4, 999.7, 125_000))] == ["0.70 ms", "209 ms", "1.0 s", "125 s"]
+
+
+def test_readme_quotes_the_current_figures():
+    readme, measurements = (each.read_text(encoding="utf-8") for each in (summary.README, page.PAGE))
+    assert summary.with_summary(readme, measurements) == readme
+    assert summary.with_summary(readme, re.sub(r"(64 in flight \| )[\d,]+", r"\g<1>7", measurements)) != readme

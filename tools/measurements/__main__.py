@@ -1,4 +1,4 @@
-"""Take the figures of docs/reference/measurements.md, and write its tables and its chart.
+"""Take the figures of docs/reference/measurements.md, and write its tables, its chart and the README's summary.
 
 Each result is saved at once, and counts until the product's code changes. So the same command goes on after an
 interruption, and repeats only what has failed. A table is written when all of its commands have succeeded.
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from garbagetruck.cli.exits import Exit, interrupted_by_termination
 from garbagetruck.cli.output.render import note
-from tools.measurements import ROOT, machine, page
+from tools.measurements import ROOT, machine, page, summary
 from tools.measurements.campaign import Campaign, CodeChanged
 from tools.measurements.figures import Declaration, Plan
 from tools.measurements.results import Results, code_digest
@@ -93,6 +93,8 @@ def _take(campaign: Campaign, names: Sequence[str], flags: Sequence[str]) -> int
         note("The product's code has changed meanwhile. Undo that to go on; otherwise the next run starts anew.")
         return Exit.REFUSED
     finally:
+        if campaign.path == page.PAGE:
+            summary.write()
         took = f"=== {(time.monotonic() - began_s) / 60:.1f} minutes in all; the page is {campaign.path}"
         failures = [f"FAILED in {name}: {each}" for name, failed in campaign.failures.items() for each in failed]
         note(took, *dict.fromkeys(campaign.remarks), *failures)
