@@ -22,6 +22,7 @@ def test_every_deployment_names_the_current_version():
         "deploy/sidecar",
         "docs/operations/deploy",
         "docs/learn/install",
+        "docs/reference/packages",
     )
     texts = (text for path, text in committed_texts() if str(path).startswith(places))
     assert set(version.findall("".join(texts))) == {__version__}

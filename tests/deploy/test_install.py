@@ -1,4 +1,4 @@
-"""The ways of docs/learn/install.md work outside the checkout, with dependencies from the package index."""
+"""The ways of install.md and packages.md work outside the checkout, with dependencies from the package index."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE = "docs/learn/install.md"
+PAGE, DETAILS = "docs/learn/install.md", "docs/reference/packages.md"
 ACQUIRE = """
 import garbagetruck, garbagetruck.testing
 with garbagetruck.testing.Cluster() as cluster, garbagetruck.connect_sync() as truck:
@@ -28,7 +28,7 @@ NEIGHBOURS = "import boto3, dbt_common.events.types, opentelemetry.exporter.otlp
 
 
 def commands(heading):
-    (block,) = (each for each in blocks(PAGE) if each.heading == heading)
+    (block,) = (each for each in blocks(DETAILS) if each.heading == heading)
     return "\n".join(block.commands)
 
 

@@ -1,4 +1,4 @@
-"""The light distribution, installed as docs/learn/install.md says, and both distributions on other systems."""
+"""The light distribution, installed as the manual says, and both distributions on other systems."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
-PAGE = (ROOT / "docs/learn/install.md").read_text()
+PAGE = "".join((ROOT / "docs" / each).read_text() for each in ("learn/install.md", "reference/packages.md"))
 PACKAGES = {"garbagetruck-client", "googleapis-common-protos", "grpcio", "protobuf", "typing-extensions"}
 FIXTURE = "import garbagetruck.testing as testing\nwith testing.Cluster() as cluster: cluster.advance('1s')"
 WORKER = """

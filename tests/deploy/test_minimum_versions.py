@@ -79,7 +79,7 @@ def test_suite_passes(python, suite, tmp_path):
 
 
 def test_fixture_works_with_oldest_pytest(python, tmp_path):
-    oldest = re.search(r"pytest (\d[\d.]*\d)", (ROOT / "docs/learn/install.md").read_text())[1]
+    oldest = re.search(r"pytest (\d[\d.]*\d)", (ROOT / "docs/reference/packages.md").read_text())[1]
     run(python, "-m", "pip", "install", "--target", tmp_path / "old", f"pytest=={oldest}")
     application = tmp_path / "application"
     application.mkdir()

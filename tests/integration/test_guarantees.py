@@ -34,99 +34,132 @@ PAGE = TESTS.parent / "docs/learn/guarantees.md"
 TTL_MS = 10_000
 
 TRIED_BY = {
-    # What is not deleted
-    "GarbageTruck deletes only what": (
+    ("GarbageTruck deletes a file",): (
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
-    "It does not ask whether": "i1_destination_that_a_lease_would_clean_is_refused",
-    "A leased thing": "i1_i7_frozen_leader_spares_renewed_leases i1_i2_i4_drain_under_load_loses_nothing",
-    "The lease's TTL runs": "i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again",
-    "The grace follows": "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
-    "The thing of a running block": "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners",
-    "The program has not exited": "i18_silent_holder_keeps_its_lease_for_an_hour i18_two_minutes_of_silence_lose_nothing",
-    "A local file or folder": "i18_run_locks_its_folder i18_lock_of_another_user_counts",
-    "Its process has the lock": "i18_lock_outlasts_the_lease",
-    "The thing of any other session": "exit_and_session_without_a_stream_expire_at_their_ttl",
-    "The program reaches the cluster": "i15_files_survive_rolling_restart i15_files_survive_certificate_expiry",
-    "An outage of the cluster": "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
-    "The program can also regain": "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
-    "A thing that was handed over": "workflow_survives_kills_and_duplicates",
-    "Its ticket has not expired": "tickets_pass_between_languages_and_grants "
-    "i12_ticket_of_a_refused_receiver_leaves_a_hold",
-    "A kept thing": "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep",
-    "The cluster remembers the keep": "i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count",
-    "It is safe even from retried jobs": (
-        "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
-        " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
-    ),
-    "A thing that your database confirmed": "i16_a_crash_is_no_consent_to_another_database",
-    "`keep_if` finds its row": "i14_one_side_wins_at_every_interleaving i14_keep_if_function_sees_rewritten_table",
-    "This needs no memory": "i9_file_confirmed_after_the_backup_stays",
-    "A held thing": "i1_hold_outlasts_restore_and_erasure",
-    "The hold is not removed": "i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten",
-    "After a hold that ends": "i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end",
-    "The thing of a holder that the cluster refuses": "i12_removed_authority_protects_clients_files",
-    "The refused calls reach a node": "i12_lockouts_hold_outlasts_the_comeback i12_refused_renewal_protects_file",
-    "A thing on the wrong disk": "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked",
-    "A handler finds another store": "i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners",
-    "This holds through crashes": (
+    ("If you lease `avatars/7.jpg`",): ("i1_destination_that_a_lease_would_clean_is_refused"),
+    ("The promises in this", "They also hold when", "You can even lose"): (
         "i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold i7_wall_clock_jump_expires_no_lease"
         " i2_acknowledged_data_survives_any_power_loss i2_wiped_node_rejoins_with_new_disk_id"
     ),
-    "Every other resource is cleaned": (
-        "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes"
+    ("The file is then",): (
+        "i1_i7_frozen_leader_spares_renewed_leases i1_i2_i4_drain_under_load_loses_nothing"
+        " i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again"
     ),
-    "If that fails or is held back": "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
-    "An acquire in a session that raises": "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released",
-    # What your application must do
-    "`temp_dir`, `temp_file`": "i1_use_holds_the_folder_above paused_receiver_takes_its_lease_back_by_the_ticket",
-    "Lease first, then create": "i4_the_grace_outlasts_a_slow_presigned_upload",
-    "A thing that is written after": "i1_file_created_after_observe_stays",
-    "Every user of a thing": "i1_reader_blocks_unkeep_under_other_name",
-    "Readers set `existing`": "i1_reader_is_refused_during_folder_unkeep",
-    "A lease is not a lock": "a_retry_joins_the_readers_of_a_kept_resource",
-    "Rely on a keep only": "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
-    "If your own commit": "i14_exactly_confirmed_uploads_remain",
-    "In services, say": "i15_resume_lets_command_outlast_outage",
-    "Without it, a program": "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec",
-    "Without `resume`, set a grace": "i1_i7_rounding_keeps_full_grace_after_brake",
-    "Stamp what you write": "i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token",
-    # What is not guaranteed
-    "Where there is no lock": "i15_holder_learns_that_it_is_too_late",
-    "A cut that resets": "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody",
-    "A deletion that nothing fences": (
+    ("After the lease has",): ("i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease"),
+    ("Its file stays, because", "The cluster waits in"): (
+        "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners"
+        " i18_silent_holder_keeps_its_lease_for_an_hour i18_two_minutes_of_silence_lose_nothing"
+    ),
+    ("If the cluster itself",): ("i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore"),
+    ("If such a program's",): ("i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"),
+    ("On a local Linux", "A locked file is"): (
+        "i18_run_locks_its_folder i18_lock_of_another_user_counts i18_lock_outlasts_the_lease"
+    ),
+    ("The cluster does not", "Their files are safe"): (
+        "exit_and_session_without_a_stream_expire_at_their_ttl i15_files_survive_rolling_restart"
+        " i15_files_survive_certificate_expiry"
+    ),
+    ("The ticket protects the", "The receiver can end"): (
+        "workflow_survives_kills_and_duplicates tickets_pass_between_languages_and_grants"
+        " i12_ticket_of_a_refused_receiver_leaves_a_hold"
+    ),
+    ("The report stays, because", "It stays until somebody"): (
+        "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep"
+        " i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count"
+    ),
+    ("A kept file is", "It remains protected after"): (
+        "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
+        " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
+    ),
+    ("With `keep_if`, the cluster", "If the query finds"): (
+        "i16_a_crash_is_no_consent_to_another_database i14_one_side_wins_at_every_interleaving"
+        " i14_keep_if_function_sees_rewritten_table"
+    ),
+    ("This works even if",): ("i9_file_confirmed_after_the_backup_stays"),
+    ("The file is not",): (
+        "i1_hold_outlasts_restore_and_erasure i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten"
+    ),
+    ("When a hold runs",): ("i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end"),
+    ("As long as the", "It puts a hold"): (
+        "i12_removed_authority_protects_clients_files i12_lockouts_hold_outlasts_the_comeback"
+        " i12_refused_renewal_protects_file"
+    ),
+    ("The node notices that", "It deletes nothing there"): (
+        "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked"
+        " i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners"
+    ),
+    ("Every resource that has",): ("i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes"),
+    ("If a deletion fails",): ("i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name"),
+    ("The client makes sure", "The exception is a"): (
+        "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released"
+    ),
+    ("If you use `temp_dir`", "The other rules are"): (
+        "i1_use_holds_the_folder_above paused_receiver_takes_its_lease_back_by_the_ticket"
+    ),
+    ("Take the lease before",): ("i4_the_grace_outlasts_a_slow_presigned_upload"),
+    ("A file that you",): ("i1_file_created_after_observe_stays"),
+    ("Make every program that",): ("i1_reader_blocks_unkeep_under_other_name"),
+    ("Readers need a lease", "They should pass `existing=True`"): ("i1_reader_is_refused_during_folder_unkeep"),
+    ("Remember that a lease",): ("a_retry_joins_the_readers_of_a_kept_resource"),
+    ("Treat a file as",): ("i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry"),
+    ("If the file must",): ("i14_exactly_confirmed_uploads_remain"),
+    ("In a service, open",): ("i15_resume_lets_command_outlast_outage"),
+    ("Otherwise a program that",): ("i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec"),
+    ("If you do not",): ("i1_i7_rounding_keeps_full_grace_after_brake"),
+    ("Check whether your handler", "Some handlers need you"): (
+        "i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"
+    ),
+    ("If a firewall resets",): (
+        "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody"
+    ),
+    ("If the program cannot",): ("i15_holder_learns_that_it_is_too_late"),
+    ("Some handlers cannot tell", "For those handlers, the"): (
         "i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"
     ),
-    "A block whose session": "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
-    "An operator can end": "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses",
-    "The memory of keeps is bounded": "keep_size_estimate_matches_memory_use",
-    "Beyond that it forgets": "full_table_evicts_from_largest_namespace",
-    "`status` warns in time": "status_warns_as_keep_budget_fills",
-    "Some clusters remember no keeps": "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level",
-    "A keep covers exactly": "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept",
-    "A file within a kept folder": "i14_kept_folder_keeps_its_empty_folders",
-    "A resource that was kept without": "name_kept_without_a_cleanup_protects_no_target",
-    "A restore may lack": "i14_a_restore_may_undo_a_later_keep_but_no_commit i9_restore_warns_of_lost_holds_and_keeps",
-    "It deletes nothing that": "i14_no_end_of_a_lease_ends_the_doubt i14_no_kept_file_is_deleted",
-    "A name that was first leased": "i4_new_things_pass_those_in_doubt",
-    "A deletion is final": "i1_retry_after_a_failover_spares_a_restored_file",
-    "`cleanup now` bypasses": "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed",
-    "Each handler's page": "i13_worker_answer_decides_outcome swapped_link_is_followed_without_an_operator",
+    ("If you close a", "Its file is then"): ("i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep"),
+    ("An operator can end", "An operator can also"): (
+        "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses"
+    ),
+    ("The cluster has a",): ("keep_size_estimate_matches_memory_use"),
+    ("When that memory is", "Forgetting does not delete", "But if a program"): (
+        "full_table_evicts_from_largest_namespace"
+    ),
+    ("`garbagetruck status` warns you",): ("status_warns_as_keep_budget_fills"),
+    ("A cluster that was", "A new cluster remembers", "In both cases, `garbagetruck"): (
+        "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
+    ),
+    ("A keep stops only", "Keeping a symbolic link"): (
+        "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept"
+    ),
+    ("If you keep a folder",): ("i14_kept_folder_keeps_its_empty_folders"),
+    ("If you keep a resource",): ("name_kept_without_a_cleanup_protects_no_target"),
+    ("If you restore the",): (
+        "i14_a_restore_may_undo_a_later_keep_but_no_commit i9_restore_warns_of_lost_holds_and_keeps"
+    ),
+    ("The restored cluster therefore",): ("i14_no_end_of_a_lease_ends_the_doubt i14_no_kept_file_is_deleted"),
+    ("A file that was",): ("i4_new_things_pass_those_in_doubt"),
+    ("A deletion is final",): ("i1_retry_after_a_failover_spares_a_restored_file"),
+    ("Even with a trash",): ("i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed"),
+    ("Each kind of store", "For example, deleting a"): (
+        "i13_worker_answer_decides_outcome swapped_link_is_followed_without_an_operator"
+    ),
 }
-"""How a sentence begins -> its tests, without `test_`."""
+"""How the sentences of one promise begin -> its tests, without `test_`."""
 
 
 def sentences():
     text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", PAGE.read_text()).replace("**", "")
-    text = re.sub(r"^(#.*|.*\n\|---.*)$", "", text, flags=re.MULTILINE)  # headings, also a table's
-    parts = re.split(r"\||\n\n|(?<=\.)\s", re.sub(r"^(-|\d\.) ", "", text, flags=re.MULTILINE))
+    text = re.sub(r"^#.*$", "", text, flags=re.MULTILINE)
+    parts = re.split(r"\n\n|(?<=\.)\s", re.sub(r"^(-|\d\.) ", "", text, flags=re.MULTILINE))
     return [" ".join(each.split()) for each in parts if each.strip()]
 
 
 def test_each_sentence_has_an_entry():
-    found = sentences()
-    assert [each for each in found if not each.startswith(tuple(TRIED_BY))] == []
-    assert [start for start in TRIED_BY if sum(each.startswith(start) for each in found) != 1] == []
+    found = [each for each in sentences() if not each.startswith("Suppose ")]  # a case promises nothing
+    starts = tuple(start for promise in TRIED_BY for start in promise)
+    assert [each for each in found if not each.startswith(starts)] == []
+    assert [start for start in starts if sum(each.startswith(start) for each in found) != 1] == []
 
 
 def test_each_entry_names_existing_tests():
