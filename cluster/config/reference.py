@@ -19,7 +19,7 @@ _PREAMBLE = """\
 
 <!-- Made by tools/generate_reference.py from cluster/config; a test keeps it fresh. -->
 
-A node reads its settings from a TOML file. Write an example, edit it, and check it:
+A node reads its settings from a TOML file. Generate an example file, edit it, and check it:
 
 ```console
 $ garbagetruck config example > n1.toml
@@ -28,17 +28,20 @@ $ garbagetruck config show --config n1.toml --origin   # every value, and where 
 ```
 
 Only `cluster.id`, `cluster.members`, `node.id` and `node.data_dir` are required. `config check` lists every problem at
-once. It connects to the storage, the handlers' systems and the other members, and changes nothing.
+once. It also tries to connect to the storage, to the stores in which handlers delete, and to the other nodes. It
+changes nothing there.
 
-A flag overrides a variable, and a variable overrides the file. `heartbeat = "50ms"` under `[raft]` is also
-`GARBAGETRUCK_RAFT_HEARTBEAT=50ms`, and `--raft-heartbeat 50ms`.
+You can also give a setting as an environment variable or a flag. For example, `heartbeat = "50ms"` under `[raft]` can
+be written as `GARBAGETRUCK_RAFT_HEARTBEAT=50ms` or `--raft-heartbeat 50ms`. A flag overrides a variable, and a variable
+overrides the file.
 
-- Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`, `2w`. In a variable or flag, lists and tables are JSON.
-- A relative path in the tables below starts at the file's folder. Give the paths in a handler's table in full.
-- Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. No output or log shows it.
-- A running node takes changed handlers, grants and certificates. Any other change needs a restart, and the node logs
-  `settings_not_taken`.
-- Quotas, graces, brakes and retries belong to [namespaces](../operations/namespaces.md).
+- Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`, `2w`.
+- In a variable or a flag, write lists and tables as JSON.
+- A relative path starts at the folder of the configuration file. In a handler's options, paths must be absolute.
+- Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. It never appears in output or logs.
+- A running node reloads handlers, grants and certificates when their files change. If you change any other setting, the
+  node logs `settings_not_taken`, and uses the old value until you restart it.
+- Quotas, graces, brakes and retries are not set here, but for each [namespace](../operations/namespaces.md).
 """
 
 _FILES = f"""\
@@ -55,10 +58,10 @@ Unix or Windows line ends.
 | any TOML file or kubeconfig | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
 | the input of `resource import` | 1,000,000 entries of up to 1 MiB each, and 2 GiB in all |
 
-Without a writable temporary folder, an import takes up to 256 MiB.
+If `resource import` has no writable temporary folder, its input is limited to 256 MiB.
 
-A pipe works in place of a file, as in `--token-file <(pass show truck)`. A named pipe is refused if no program opens it
-for writing within {reading.WRITER_WAIT_MS} ms; only `resource import` waits longer.
+You can pass a pipe in place of a file, as in `--token-file <(pass show truck)`. A named pipe is refused if no program
+opens it for writing within {reading.WRITER_WAIT_MS} ms. Only `resource import` waits longer.
 """
 
 
