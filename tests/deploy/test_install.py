@@ -98,7 +98,7 @@ def test_old_plug_in_must_install_without_deps(tmp_path):
     stand_in_wheel(tmp_path, "garbagetruck", "999", files={"garbagetruck/__init__.py": ""})
     plug_in = stand_in_wheel(tmp_path, "plug-in", "1", requires="garbagetruck")
     offline = f"export PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS={tmp_path}\n"
-    page = "\n".join(command for block in blocks("docs/operations/upgrading.md") for command in block.commands)
+    page = "\n".join(command for block in blocks("docs/reference/earlier-versions.md") for command in block.commands)
     safely, *repair = page.replace("./my-plug-in", str(plug_in)).splitlines()
     works = "python -c 'from garbagetruck import connect' && garbagetruck version"
 

@@ -157,7 +157,7 @@ def test_every_disk_is_lost(site, checker, pairs, subtests):
         for each in writes:
             each.finish()
         site.type(printed_command(site.status(), "unhold"))
-        site.follow("What may be missing", page=RECOVERY)
+        site.follow("A consumer that was working with a lost ticket", page="docs/reference/restores.md")
         until_gone([each.late["run"].path for each in writes], time.monotonic(), 120, "what the holds had saved")
         until(lambda: "held back" not in site.status(), period_s=2)
 
