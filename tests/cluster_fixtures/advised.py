@@ -15,6 +15,7 @@ from tests.cluster_fixtures.pages import blocks
 PAGES = (
     *sorted(str(each.relative_to(ROOT)) for each in (ROOT / "docs/operations").rglob("*.md")),
     *(f"docs/guides/{each}.md" for each in ("erasing", "retention", "scan")),
+    "docs/reference/init.md",
     "docs/reference/listings.md",
 )
 SOURCES = (

@@ -1,4 +1,4 @@
-"""The production page works as printed, for ordinary users on machines with a real systemd."""
+"""The pages on production, three nodes and `init` work as printed, for ordinary users under a real systemd."""
 
 import json
 import re
@@ -17,6 +17,8 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_800)]
 
 RECOVERY, MEMBERS = "docs/operations/disaster-recovery.md", "docs/operations/membership.md"
+GROWING, INIT = "docs/operations/three-nodes.md", "docs/reference/init.md"
+NO_TRASH = "A root without a trash"
 BY_HAND = "scp -r production/n1.example.com n1.example.com:"
 THREE = ("n1", "n2", "n3")
 DATABASE = """
@@ -39,8 +41,8 @@ def site(machine_root, tmp_path):
         yield site
 
 
-def commands_of(heading):
-    return [command for block in blocks(PAGE) if block.heading == heading for command in block.commands]
+def commands_of(heading, page=PAGE):
+    return [command for block in blocks(page) if block.heading == heading for command in block.commands]
 
 
 def printed(output):
@@ -48,8 +50,9 @@ def printed(output):
 
 
 def restart(site, *nodes):
+    heading, page = ("Restart", PAGE) if len(nodes) == 1 else ("Restart in turn", GROWING)
     for node in nodes:
-        site.follow("Restart", part=slice(1 if len(nodes) == 1 else None), n1=node)
+        site.follow(heading, page=page, n1=node)
 
 
 def back_up(site, *nodes):
@@ -63,7 +66,7 @@ def back_up(site, *nodes):
 
 
 def shorten_scratch(site):
-    site.follow("Scratch data")
+    site.follow("Scratch data", page=INIT)
     (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", site.follow("Found the cluster, once", part=slice(1, None)))
     until(lambda: not (site.folder / made).exists(), 30)
 
@@ -87,12 +90,19 @@ def load(site):
             site.power_off("app")
 
 
-def test_one_machine_grows_to_three_under_load(site):
+def found(site):
+    """Returns the temporary folder that the page has made."""
     output = site.follow("Found the cluster, once")
     assert all(f"\n{each}\n" in output for each in commands_of("Found the cluster, once")[1:3]), "init prints them"
     (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", output)
     assert (site.folder / made).is_dir()
+    assert ": healthy, leader n1.example.com" in site.follow("Check its health")
     assert grace_ms(site) == 900_000
+    return made
+
+
+def test_one_machine_grows_to_three_under_load(site):
+    made = found(site)
     program = session_program().replace("garbagetruck-data/files", "/srv/uploads")
     site.type(f"sh -ac '. /etc/garbagetruck/app.env; /opt/garbagetruck/bin/python' <<'END'\n{program}END", "n1", "root")
     for secret in ("node.key", "api.key", "grants.toml", "app.env", "worker.env"):
@@ -106,8 +116,8 @@ def test_one_machine_grows_to_three_under_load(site):
     with load(site):
         restart(site, "n1")
         site.boot("n2", "n3")
-        output = site.follow("Grow to three")
-        assert all(f"\n{each}\n" in output for each in commands_of("Grow to three")[1:4]), "init prints them"
+        output = site.follow("Grow to three", page=GROWING)
+        assert all(f"\n{each}\n" in output for each in commands_of("Grow to three", GROWING)[1:4]), "init prints them"
         assert set(voters(site)) == {f"{each}.example.com" for each in THREE}
         site.type("garbagetruck status")
 
@@ -124,23 +134,24 @@ def test_one_machine_grows_to_three_under_load(site):
                 f"{BY_HAND} && ssh n1.example.com sh n1.example.com/install --bootstrap"
             )
             assert "member remove" in site.refusal("sh production/send --join n1.example.com")
-            site.follow("Replace a machine", n3="n1")
+            site.follow("Replace a machine", page=GROWING, n3="n1")
 
         shutil.rmtree(site.desk / "production/n3.example.com")
         assert "keeps its old grants" in site.refusal("sh production/send")
         site.type("garbagetruck init production --node n3.example.com")
         site.follow("Change something")
-        site.follow("A root without a trash", part=slice(1))
+        site.follow(NO_TRASH, page=INIT, part=slice(1))
         back_up(site, *THREE)
         site.type(re.search("`(touch .*?)`", site.type("garbagetruck status || true"))[1], "n2", "root")
-        site.type(f"until {commands_of('A root without a trash')[-1]}; do sleep 1; done", "n1")
-        (made,) = re.findall(r"(?m)^/srv/(scratch/\w+)/", site.follow("A root without a trash", part=slice(1, None)))
+        site.type(f"until {commands_of(NO_TRASH, INIT)[-1]}; do sleep 1; done", "n1")
+        (made,) = re.findall(r"(?m)^/srv/(scratch/\w+)/", site.follow(NO_TRASH, page=INIT, part=slice(1, None)))
         until(lambda: not (site.folder / made).exists())
         site.follow("Upgrade")
         site.follow("Stopping a node", page=MEMBERS)
         site.follow("", page=MEMBERS)
     assert grace_ms(site) == 1_000, "only the founding sets it"
     assert site.unread() == {"Prepare each machine"}, "`machine_root` has run that"
+    assert site.unread(GROWING) == site.unread(INIT) == set()
 
     site.follow("Removing a node", page=MEMBERS, n5="n3")
     until(lambda: "69" in site.type("systemctl show garbagetruck --property ExecMainStatus", "n3", quiet=True), 60)
