@@ -58,7 +58,7 @@ Unix or Windows line ends.
 | any TOML file or kubeconfig | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
 | the input of `resource import` | 1,000,000 entries of up to 1 MiB each, and 2 GiB in all |
 
-If `resource import` has no writable temporary folder, its input is limited to 256 MiB.
+If there is no writable temporary folder, an import takes up to 256 MiB of input.
 
 You can pass a pipe in place of a file, as in `--token-file <(pass show truck)`. A named pipe is refused if no program
 opens it for writing within {reading.WRITER_WAIT_MS} ms. Only `resource import` waits longer.
