@@ -149,7 +149,7 @@ def test_every_disk_is_lost(site, checker, pairs, subtests):
         assert re.search(r"(?m)^(?=.*restore)(?=.*namespace default).* in 6d23h", site.status())
     with subtests.test("the operator ends the wait, and the tickets of what was kept or is in use"):
         end_tickets(site, [each.known[job] for each in writes for job in ("keep", "keep_as", "run")])
-        print(site.follow("Let them go", page=RECOVERY))
+        print(site.follow("Allow deletions again", page=RECOVERY))
         unneeded = [block.path for each in writes for block in (each.dropped, each.known["keep_as"])]
         until_gone(unneeded, time.monotonic(), 120, "what had waited")
         until_gone(finished_uploads(pairs), time.monotonic(), 120, "later uploads")  # a whole grace has passed now

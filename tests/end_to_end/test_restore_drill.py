@@ -93,9 +93,9 @@ def lose_every_disk(site, work, source):
 @pytest.mark.parametrize(
     ("source", "keeps", "choice"),
     [
-        ("Every disk is gone", 80, "Compare them with your references"),
-        ("From a file", 10_000, "Compare them with your references"),
-        ("From a file", 10_000, "Keep them all"),
+        ("Every disk is gone", 80, "Keep the files that your application needs"),
+        ("From a file", 10_000, "Keep the files that your application needs"),
+        ("From a file", 10_000, "Keep everything that is in doubt"),
     ],
 )
 def test_i14_no_kept_file_is_deleted(tmp_path, node_project, source, keeps, choice):
@@ -127,11 +127,11 @@ def test_i14_no_kept_file_is_deleted(tmp_path, node_project, source, keeps, choi
         began_s = time.monotonic()
         site.follow(choice, page=RECOVERY)
         print(f"MEASURED: {choice}, for {in_doubt} things in doubt: {time.monotonic() - began_s:.0f} s")
-        assert ("things in doubt" in site.status()) == (choice != "Keep them all")
-        site.follow("Let them go", page=RECOVERY)
+        assert ("things in doubt" in site.status()) == (choice != "Keep everything that is in doubt")
+        site.follow("Allow deletions again", page=RECOVERY)
         for each in work.producers:
             each.finish()
-        garbage = [each.path for each in work.garbage] * (choice != "Keep them all")
+        garbage = [each.path for each in work.garbage] * (choice != "Keep everything that is in doubt")
         until_gone(garbage + work.scratch(), time.monotonic(), 120, "the backup's garbage")
         until(lambda: not site.ask("cleanup list --state orphaned --state due")["cleanups"], period_s=1)
         checker.check()

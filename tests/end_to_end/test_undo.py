@@ -209,16 +209,16 @@ def undo_wrong_release(site):
             cleanup = garbagetruck.Cleanup("file", path=name.removeprefix("uploads/"))
             truck.release(truck.acquire(name, holder="app", ttl="1h", grace=0, cleanup=cleanup))
 
-    run, (hand_back, keep) = site.reader.run, section("Track again")
+    run, (hand_back, keep) = site.reader.run, section("Put restored data under leases again")
     with site.connect() as truck:
         names = [f"uploads/{path}" for path in plant(site.root, 20, Random(1))]
         before, gone, endangered = contents(site.root), names[:15], names[15:]
         release(gone)
         until(lambda: len(truck.cleanups.history().rows) == len(gone))
 
-        assert run(*section("Stop, and look")).count("in the trash until") == len(gone)
+        assert run(*section("Pause the deletions")).count("in the trash until") == len(gone)
         release(endangered)
-        run(*section("Protect the rest"))
+        run(*section("Protect what is not yet deleted"))
         assert tracked() == dict.fromkeys(endangered, "live")
         run(*section("Files"))
         assert contents(site.root) == before
@@ -270,7 +270,7 @@ def test_i1_restored_file_is_not_taken_for_its_namesake_in_another_root(tmp_path
         (file := site.root / "report.csv").touch()
         truck.release(truck.acquire("report", ttl=60, cleanup=garbagetruck.Cleanup("file", path=file)))
         until(lambda: not list(truck.resources.list()))
-        site.reader.run(*section("Files"), section("Track again")[0])
+        site.reader.run(*section("Files"), section("Put restored data under leases again")[0])
         assert truck.resources.get("report").target == f"file:{file}"
 
 
@@ -287,7 +287,7 @@ def test_restored_upload_gets_a_new_ticket_and_finishes_its_job(site):
         )
         site.reader.run(mistake)
         until(lambda: not any(truck.resources.list()))
-        site.reader.run(*section("Files"), section("Track again")[0])
+        site.reader.run(*section("Files"), section("Put restored data under leases again")[0])
         with pytest.raises(garbagetruck.Gone), truck.use(lost):
             pass
 
