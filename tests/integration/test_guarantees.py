@@ -34,7 +34,7 @@ PAGE = TESTS.parent / "docs/learn/guarantees.md"
 TTL_MS = 10_000
 
 TRIED_BY = {
-    ("GarbageTruck deletes a file",): (
+    ("GarbageTruck deletes a file", "This request is called"): (
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
     ("If you lease `avatars/7.jpg`",): "i1_destination_that_a_lease_would_clean_is_refused",
@@ -47,32 +47,34 @@ TRIED_BY = {
         " i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again"
     ),
     ("After the lease has",): "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
-    ("Its file stays, because", "The cluster waits in"): (
+    ("Its file stays, because", "The cluster waits in", "It also waits for"): (
         "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners"
         " i18_silent_holder_keeps_its_lease_for_an_hour i18_two_minutes_of_silence_lose_nothing"
     ),
-    ("If the cluster itself",): "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
-    ("If such a program's",): "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore",
+    ("A running program",): "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
+    ("If such a program's", "That works even while"): (
+        "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"
+    ),
     ("On a local Linux", "A locked file is"): (
         "i18_run_locks_its_folder i18_lock_of_another_user_counts i18_lock_outlasts_the_lease"
     ),
-    ("The cluster does not", "Their files are safe"): (
+    ("There is no extra", "In these two cases", "Time during which the"): (
         "exit_and_session_without_a_stream_expire_at_their_ttl i15_files_survive_rolling_restart"
         " i15_files_survive_certificate_expiry"
     ),
-    ("The ticket protects the", "The receiver can end"): (
+    ("The call returns a", "The program that receives"): (
         "workflow_survives_kills_and_duplicates tickets_pass_between_languages_and_grants"
         " i12_ticket_of_a_refused_receiver_leaves_a_hold"
     ),
-    ("The report stays, because", "It stays until somebody"): (
+    ("The report stays, because", "It stays until somebody", "That request must come"): (
         "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep"
         " i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count"
     ),
-    ("A kept file is", "It remains protected after"): (
+    ("No other lease can", "The file remains protected"): (
         "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
-    ("With `keep_if`, the cluster", "If the query finds"): (
+    ("With the option `keep_if`", "If the query finds"): (
         "i16_a_crash_is_no_consent_to_another_database i14_one_side_wins_at_every_interleaving"
         " i14_keep_if_function_sees_rewritten_table"
     ),
@@ -81,67 +83,69 @@ TRIED_BY = {
         "i1_hold_outlasts_restore_and_erasure i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten"
     ),
     ("When a hold runs",): "i1_grace_follows_the_hold i4_generated_mix_goes_at_its_announced_end",
-    ("As long as the", "It puts a hold"): (
+    ("As long as the", "The cluster then puts"): (
         "i12_removed_authority_protects_clients_files i12_lockouts_hold_outlasts_the_comeback"
         " i12_refused_renewal_protects_file"
     ),
-    ("The node notices that", "It deletes nothing there"): (
+    ("The node notices the", "The node deletes nothing"): (
         "i16_node_without_its_volume_is_named i16_standby_behind_pooler_is_not_asked"
         " i16_other_database_is_left_alone i14_moved_folder_keeps_its_keeps_and_owners"
     ),
-    ("Every resource that has",): "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes",
+    ("A file with a cleanup",): "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes",
     ("If a deletion fails",): "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
-    ("The client makes sure", "The exception is a"): (
+    ("The client ends that", "If you passed your"): (
         "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released"
     ),
-    ("If you use `temp_dir`", "The other rules are"): (
+    ("If you use `temp_file`", "The other rules are"): (
         "i1_use_holds_the_folder_above paused_receiver_takes_its_lease_back_by_the_ticket"
     ),
     ("Take the lease before",): "i4_the_grace_outlasts_a_slow_presigned_upload",
-    ("A file that you",): "i1_file_created_after_observe_stays",
-    ("Make every program that",): "i1_reader_blocks_unkeep_under_other_name",
-    ("Readers need a lease", "They should pass `existing=True`"): "i1_reader_is_refused_during_folder_unkeep",
+    ("If you write the",): "i1_file_created_after_observe_stays",
+    ("Make every program that", "All these leases must"): "i1_reader_blocks_unkeep_under_other_name",
+    ("Readers need a lease", "A reader should pass"): "i1_reader_is_refused_during_folder_unkeep",
     ("Remember that a lease",): "a_retry_joins_the_readers_of_a_kept_resource",
     ("Treat a file as",): "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
-    ("If the file must",): "i14_exactly_confirmed_uploads_remain",
+    ("If a database commit",): "i14_exactly_confirmed_uploads_remain",
     ("In a service, open",): "i15_resume_lets_command_outlast_outage",
-    ("Otherwise a program that",): "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec",
+    ("Otherwise the client gives", "Each file is then"): (
+        "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec"
+    ),
     ("If you do not",): "i1_i7_rounding_keeps_full_grace_after_brake",
-    ("Check whether your handler", "Some handlers need you"): (
+    ("Check whether a delayed", "That depends on the", "Some handlers are safe", "Others need you to"): (
         "i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"
     ),
     ("If a firewall resets",): (
         "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody"
     ),
     ("If the program cannot",): "i15_holder_learns_that_it_is_too_late",
-    ("Some handlers cannot tell", "For those handlers, the"): (
+    ("Some handlers cannot tell", "After a deletion by", "A delete request that"): (
         "i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"
     ),
-    ("If you close a", "Its file is then"): "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
-    ("An operator can end", "An operator can also"): (
+    ("If you close a", "The block's file"): "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
+    ("An operator can cause", "An operator can also"): (
         "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses"
     ),
     ("The cluster has a",): "keep_size_estimate_matches_memory_use",
-    ("When that memory is", "Forgetting does not delete", "But if a program"): (
-        "full_table_evicts_from_largest_namespace"
-    ),
+    ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
     ("`garbagetruck status` warns you",): "status_warns_as_keep_budget_fills",
-    ("A cluster that was", "A new cluster remembers", "In both cases, `garbagetruck"): (
+    ("A cluster that was", "A new cluster begins", "In both cases, `garbagetruck"): (
         "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
     ),
-    ("A keep stops only", "Keeping a symbolic link"): (
+    ("`keep()` stops only", "Making a symbolic link"): (
         "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept"
     ),
-    ("If you keep a folder",): "i14_kept_folder_keeps_its_empty_folders",
-    ("If you keep a resource",): "name_kept_without_a_cleanup_protects_no_target",
+    ("If you make a folder",): "i14_kept_folder_keeps_its_empty_folders",
+    ("With the lower-level API", "Making that name permanent"): "name_kept_without_a_cleanup_protects_no_target",
     ("If you restore the",): (
         "i14_a_restore_may_undo_a_later_keep_but_no_commit i9_restore_warns_of_lost_holds_and_keeps"
     ),
     ("The restored cluster therefore",): "i14_no_end_of_a_lease_ends_the_doubt i14_no_kept_file_is_deleted",
-    ("A file that was",): "i4_new_things_pass_those_in_doubt",
+    ("A file that was", "That file stays, unless"): "i4_new_things_pass_those_in_doubt",
     ("A deletion is final",): "i1_retry_after_a_failover_spares_a_restored_file",
-    ("Even with a trash",): "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed",
-    ("Each kind of store", "For example, deleting a"): (
+    ("The command `garbagetruck cleanup", "The cluster also empties"): (
+        "i13_what_a_running_attempt_trashed_is_erased i13_file_written_after_restore_is_removed"
+    ),
+    ("Files, S3 objects, database", "For example, deleting a"): (
         "i13_worker_answer_decides_outcome swapped_link_is_followed_without_an_operator"
     ),
 }
