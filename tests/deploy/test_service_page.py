@@ -1,4 +1,4 @@
-"""The page of the example works as printed, from `up` on a laptop to the bad day, on machines with a real systemd.
+"""The page of the example works as printed, from `up` on a laptop to the recovery, on machines with a real systemd.
 
 The test supplies only what the page names as given. Between the page's sections it kills a job and an import.
 """
@@ -200,7 +200,7 @@ def test_the_page_works_as_printed(site):
         desk.type(GIVEN)
         n1.type("CHECKOUT=/opt/checkout")
         reader = Reader(site, desk, n1)
-        reader.read_up_to("A bad day")
+        reader.read_up_to("Recover from a mistake")
         assert (site.desk / "prices/results/monday.jsonl").read_text() == RESULT
         assert reader.has_result("monday", RESULT)
         pids = "$(systemctl show --value -p MainPID garbagetruck prices@api prices@worker)"
@@ -216,7 +216,7 @@ def test_the_page_works_as_printed(site):
         # The operator has lowered the grace, so all that waited for it has fallen due.
         until(lambda: not reader.resources("imports/") and not reader.scratch(), period_s=1)
         assert (reader.sql("SELECT finished FROM imports"), reader.sql("SELECT count(*) FROM prices")) == (["t"], ["2"])
-        reader.read_up_to("Get it back")
+        reader.read_up_to("Restore the upload")
         finish_a_job_without_its_ticket(reader)
         reader.read_up_to("Next")
 

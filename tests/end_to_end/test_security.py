@@ -67,7 +67,7 @@ async def reconfigure(cluster, folder, settings):
 
 async def close(cluster, folder):
     """Follow the page. Returns what a reader saw."""
-    make, move, wait = commands("Close an open cluster")
+    make, move, wait = commands("Secure a running cluster")
     (observe,) = re.findall(r"```toml\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)
     reader = Reader(folder, "", {"/srv/uploads": str(cluster.files)})
     for number in (1, 2, 3):
