@@ -8,14 +8,14 @@ from tools.measurements.figures import Table
 README = ROOT / "README.md"
 INTRODUCTION = "Three nodes and the client shared one machine. See [the method](docs/reference/measurements.md)."
 QUOTED = (
-    ("leases taken a second, one in each call, 64 calls at once", "etcd", "acquires a second, 64 in flight"),
-    ("the same through our Python client, which batches calls", "etcd", "acquires a second through the Python client"),
-    ("how long a lone caller waits for a lease: p50, p99", "etcd", "p50 and p99 with one in flight"),
+    ("leases taken per second, with 64 single calls in flight", "etcd", "acquires a second, 64 in flight"),
+    ("leases taken per second through our Python client, which batches calls", "etcd", "acquires a second through the Python client"),
+    ("latency of taking a lease, one call at a time (p50, p99)", "etcd", "p50 and p99 with one in flight"),
     ("the pause in writes after `kill -9` of the leader", "etcd", "writes resume after"),
-    ("files leased, created and deleted a second", "postgres", "such lives a second"),
+    ("files leased, created and deleted per second", "postgres", "such lives a second"),
 )
 """The README's words for a row, the table that has it, and how it begins there."""
-RIVALS = {"etcd": "etcd", "postgres": "PostgreSQL with two standbys and a job that deletes"}
+RIVALS = {"etcd": "etcd", "postgres": "a table in PostgreSQL with two standbys, plus a cleanup job"}
 
 
 def with_summary(readme: str, measurements: str) -> str:

@@ -292,7 +292,7 @@ def _streams(plan: Plan) -> Line:
     taken = plan.take(long_test(path, 125, IDLE_SESSIONS=sessions))
     added = f"{taken.number('added_mib')} MiB and {taken.number('added_cores')} cores"
     return (
-        f"the [streams](../learn/when-things-go.md#silence-is-no-exit) of {sessions:,} idle sessions",
+        f"the [streams](lifetimes.md#the-number-of-streams) of {sessions:,} idle sessions",
         f"a node serves {taken.number('streams')} over {taken.number('connections')} connections, which adds {added}",
         f"`{path}`",
     )
