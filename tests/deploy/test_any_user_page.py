@@ -23,7 +23,7 @@ FILL = "cd $TMPDIR; mkdir -p a/fixed sticky; touch a/fixed/b sticky/c; chmod 177
 def site(machine_root, tmp_path_factory):
     with closing(Machines(machine_root, tmp_path_factory.mktemp("site"))) as site:
         site.boot("desk", "n1", "app")
-        site.follow("Found the cluster, once", part=slice(1))
+        site.follow("Create the cluster", part=slice(1))
         site.type("garbagetruck namespace set default --grace-min 0s --yes")
         yield site
 

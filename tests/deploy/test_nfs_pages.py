@@ -44,9 +44,9 @@ def move(site, disk, hosts):
 
 def test_i1_a_root_moves_to_nfs_and_one_machine_grows_to_three(site):
     site.type(f"mount -t tmpfs -o mode=755 tmpfs {ROOT}", "n1")
-    site.follow(PRODUCTION, "Found the cluster, once", part=slice(1))
+    site.follow(PRODUCTION, "Create the cluster", part=slice(1))
     site.type(f"echo '{PATIENT_RAFT}segment_bytes = 1048576\nfree_bytes_alarm = 0' >> production/cluster.toml")
-    site.follow(PRODUCTION, "Found the cluster, once", part=slice(1, 3))
+    site.follow(PRODUCTION, "Create the cluster", part=slice(1, 3))
     site.type("garbagetruck namespace set default --grace-min 0")
     service = site.program("n1")
     held, kept, trashed, ticket = service("""

@@ -67,7 +67,7 @@ def back_up(site, *nodes):
 
 def shorten_scratch(site):
     site.follow("Scratch data", page=INIT)
-    (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", site.follow("Found the cluster, once", part=slice(1, None)))
+    (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", site.follow("Create the cluster", part=slice(1, None)))
     until(lambda: not (site.folder / made).exists(), 30)
 
 
@@ -92,8 +92,8 @@ def load(site):
 
 def found(site):
     """Returns the temporary folder that the page has made."""
-    output = site.follow("Found the cluster, once")
-    assert all(f"\n{each}\n" in output for each in commands_of("Found the cluster, once")[1:3]), "init prints them"
+    output = site.follow("Create the cluster")
+    assert all(f"\n{each}\n" in output for each in commands_of("Create the cluster")[1:3]), "init prints them"
     (made,) = re.findall(r"(?m)^/srv/(uploads/gt\w+)$", output)
     assert (site.folder / made).is_dir()
     assert ": healthy, leader n1.example.com" in site.follow("Check its health")
@@ -222,12 +222,12 @@ def test_machines_have_an_ipv6_address_and_the_longest_name(site):
         console = f"import ssl, urllib.request as r; r.urlopen('https://{host}:7201/', {trusting})"
         assert "Error 401" in site.refusal(f'python3 -c "{console}"'), "it answers, and asks for a token"
     for machine in ("n1", "n2"):
-        site.follow("Found the cluster, once", part=slice(1, None), n1=machine)
+        site.follow("Create the cluster", part=slice(1, None), n1=machine)
     assert f"member remove {min(ids)}`" in site.refusal(f"sh production/send --join {name}")
 
 
 def test_machines_refuse_what_would_split_a_cluster(site):
-    site.follow("Found the cluster, once", part=slice(1))
+    site.follow("Create the cluster", part=slice(1))
     site.shared = ()
     site.boot("n2")
     site.type("garbagetruck init production --node n2.example.com")

@@ -30,7 +30,7 @@ steps = [{ sql = "DELETE FROM uploads WHERE id = :id" }]
 def site(machine_root, tmp_path_factory):
     with closing(Machines(machine_root, tmp_path_factory.mktemp("site"))) as site:
         site.boot("desk", "n1")
-        site.follow("Found the cluster, once", part=slice(1))
+        site.follow("Create the cluster", part=slice(1))
         site.type(DATABASE, "n1", "root")
         port = site.type("pg_lsclusters --no-header", "n1").split()[2]
         site.type(f"echo postgresql://orders:w0rd@127.0.0.1:{port}/orders > production/secrets/orders.dsn")

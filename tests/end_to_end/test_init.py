@@ -14,7 +14,7 @@ PROGRAM = "import garbagetruck\nwith garbagetruck.temp_dir() as work:\n    print
 @pytest.mark.long
 def test_first_machine_founds_and_another_joins(tmp_path):
     with closing(Systemd(tmp_path, database="")) as site:
-        site.follow("Found the cluster, once", part=slice(1))
+        site.follow("Create the cluster", part=slice(1))
         made = site.type(f"set -a; . production/app.env; python -c '{PROGRAM}'").strip()
         assert [str(each) for each in site.uploads.glob("gt*")] == [made]
 

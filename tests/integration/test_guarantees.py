@@ -34,11 +34,11 @@ PAGE = TESTS.parent / "docs/learn/guarantees.md"
 TTL_MS = 10_000
 
 TRIED_BY = {
-    ("GarbageTruck deletes a file", "This request is called"): (
+    ("GarbageTruck deletes a file", "A program attaches the", "`temp_file` and `temp_dir` attach"): (
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
     ("If you lease `avatars/7.jpg`",): "i1_destination_that_a_lease_would_clean_is_refused",
-    ("The promises in this", "They also hold when", "You can even lose"): (
+    ("The promises in this", "They also hold when", "They even hold if"): (
         "i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold i7_wall_clock_jump_expires_no_lease"
         " i2_acknowledged_data_survives_any_power_loss i2_wiped_node_rejoins_with_new_disk_id"
     ),
@@ -47,15 +47,15 @@ TRIED_BY = {
         " i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again"
     ),
     ("After the lease has",): "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
-    ("Its file stays, because", "The cluster waits in", "It also waits for"): (
+    ("Its file stays, because", "The extra hour also", "It applies to a", "A session is a"): (
         "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners"
         " i18_silent_holder_keeps_its_lease_for_an_hour i18_two_minutes_of_silence_lose_nothing"
     ),
     ("A running program",): "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
-    ("If such a program's", "That works even while"): (
+    ("If the cluster is running", "If the program reconnects", "The cluster allows this"): (
         "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"
     ),
-    ("On a local Linux", "A locked file is"): (
+    ("On a local Linux", "A locked file is", "A file with a kernel"): (
         "i18_run_locks_its_folder i18_lock_of_another_user_counts i18_lock_outlasts_the_lease"
     ),
     ("There is no extra", "In these two cases", "Time during which the"): (
@@ -66,11 +66,11 @@ TRIED_BY = {
         "workflow_survives_kills_and_duplicates tickets_pass_between_languages_and_grants"
         " i12_ticket_of_a_refused_receiver_leaves_a_hold"
     ),
-    ("The report stays, because", "It stays until somebody", "That request must come"): (
+    ("The report stays, because", "It stays until somebody", "Each team or tenant", "The request to delete"): (
         "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep"
         " i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count"
     ),
-    ("No other lease can", "The file remains protected"): (
+    ("No other lease can", "A permanent file also"): (
         "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
@@ -78,7 +78,7 @@ TRIED_BY = {
         "i16_a_crash_is_no_consent_to_another_database i14_one_side_wins_at_every_interleaving"
         " i14_keep_if_function_sees_rewritten_table"
     ),
-    ("This works even if",): "i9_file_confirmed_after_the_backup_stays",
+    ("The cluster can remember",): "i9_file_confirmed_after_the_backup_stays",
     ("The file is not",): (
         "i1_hold_outlasts_restore_and_erasure i1_held_resource_cannot_be_discarded i9_only_an_earlier_life_is_forgotten"
     ),
@@ -93,34 +93,48 @@ TRIED_BY = {
     ),
     ("A file with a cleanup",): "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes",
     ("If a deletion fails",): "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
-    ("The client ends that", "If you passed your"): (
+    ("A file is deleted even", "The session would go", "The exception is a", "The library then leaves"): (
         "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released"
     ),
     ("If you use `temp_file`", "The other rules are"): (
         "i1_use_holds_the_folder_above paused_receiver_takes_its_lease_back_by_the_ticket"
     ),
-    ("Take the lease before",): "i4_the_grace_outlasts_a_slow_presigned_upload",
-    ("If you write the",): "i1_file_created_after_observe_stays",
-    ("Make every program that", "All these leases must"): "i1_reader_blocks_unkeep_under_other_name",
-    ("Readers need a lease", "A reader should pass"): "i1_reader_is_refused_during_folder_unkeep",
+    (
+        "Take the lease first",
+        "If you create the file first",
+    ): "i4_the_grace_outlasts_a_slow_presigned_upload",
+    (
+        "If you create the file after",
+        "In both cases, the file",
+    ): "i1_file_created_after_observe_stays",
+    ("Make every program that", "You take a lease"): "i1_reader_blocks_unkeep_under_other_name",
+    ("Programs that only read", "A reader should pass"): "i1_reader_is_refused_during_folder_unkeep",
     ("Remember that a lease",): "a_retry_joins_the_readers_of_a_kept_resource",
     ("Treat a file as",): "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
     ("If a database commit",): "i14_exactly_confirmed_uploads_remain",
     ("In a service, open",): "i15_resume_lets_command_outlast_outage",
-    ("Otherwise the client gives", "Each file is then"): (
+    ("Otherwise, an outage", "Your `with` blocks then"): (
         "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec"
     ),
     ("If you do not",): "i1_i7_rounding_keeps_full_grace_after_brake",
-    ("Check whether a delayed", "That depends on the", "Some handlers are safe", "Others need you to"): (
-        "i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"
-    ),
+    (
+        "Check whether a delayed",
+        "The answer depends on",
+        "Some handlers are safe",
+        "Others need you to",
+        "That token is a",
+    ): ("i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"),
     ("If a firewall resets",): (
         "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody"
     ),
     ("If the program cannot",): "i15_holder_learns_that_it_is_too_late",
-    ("Some handlers cannot tell", "After a deletion by", "A delete request that"): (
-        "i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"
-    ),
+    (
+        "You then create a",
+        "If the first request",
+        "Some handlers cannot tell",
+        "With those handlers",
+        "A request that is",
+    ): ("i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"),
     ("If you close a", "The block's file"): "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
     ("An operator can cause", "An operator can also"): (
         "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses"
@@ -131,7 +145,7 @@ TRIED_BY = {
     ("A cluster that was", "A new cluster begins", "In both cases, `garbagetruck"): (
         "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
     ),
-    ("`keep()` stops only", "Making a symbolic link"): (
+    ("`keep()` stops GarbageTruck", "Making a symbolic link"): (
         "a_kept_name_with_another_target_is_cleaned i14_duplicate_row_is_cleaned_but_blob_kept"
     ),
     ("If you make a folder",): "i14_kept_folder_keeps_its_empty_folders",
