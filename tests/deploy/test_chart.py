@@ -152,7 +152,7 @@ def assert_lost_volumes_found_nothing(site):
 @isolated
 def test_documented_steps_never_bootstrap_twice(tmp_path):
     with closing(Kubernetes(tmp_path)) as site:
-        site.follow("Found the cluster, once")
+        site.follow("Create the cluster")
         assert [pod.exits for pod in site.pods()] == [[("found", 0)]] * 3
         assert_console_opens(site)
         with changed_grace(site), load(site), side_container(site):
@@ -214,7 +214,7 @@ def assert_abandoned_file_is_deleted(site):
 @isolated
 def test_rollback_to_old_chart_spares_leased_files(tmp_path):
     with closing(ReleasedChart(tmp_path)) as site:
-        site.follow("Found the cluster, once")
+        site.follow("Create the cluster")
         write_secrets_as_cert_manager(site)
         with load(site):
             with rolling(site):

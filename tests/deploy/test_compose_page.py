@@ -21,7 +21,7 @@ def assert_session_program_runs(site):
 
 def test_one_container_grows_to_three(tmp_path):
     with closing(Compose(tmp_path)) as site:
-        assert f"\n{site.uploads}/gt" in site.follow("Found the cluster, once")
+        assert f"\n{site.uploads}/gt" in site.follow("Create the cluster")
         assert_session_program_runs(site)
         with changed_grace(site), load(site):
             site.type("docker compose up --wait --force-recreate n1")

@@ -66,7 +66,7 @@ TRIED_BY = {
         "workflow_survives_kills_and_duplicates tickets_pass_between_languages_and_grants"
         " i12_ticket_of_a_refused_receiver_leaves_a_hold"
     ),
-    ("The report stays, because", "It stays until somebody", "Each team or tenant", "The request to delete"): (
+    ("The report stays, because", "It stays until somebody", "Only a caller in"): (
         "i14_keeps_survive_restarts_and_restore i14_returning_holder_ends_no_keep"
         " i14_unkeep_does_not_end_another_names_keep i14_keeps_of_an_older_level_count"
     ),
@@ -93,7 +93,7 @@ TRIED_BY = {
     ),
     ("A file with a cleanup",): "i4_new_root_at_the_former_path_is_cleaned i4_without_a_later_life_the_rest_goes",
     ("If a deletion fails",): "i16_node_without_its_volume_is_named i9_refused_return_holds_the_other_name",
-    ("A file is deleted even", "The session would go", "The exception is a", "The library then leaves"): (
+    ("A lease call that", "The session would go", "The exception is a", "The library then leaves"): (
         "i4_acquire_applied_late_is_released acquire_with_caller_id_is_not_released"
     ),
     ("If you use `temp_file`", "The other rules are"): (
@@ -113,7 +113,7 @@ TRIED_BY = {
     ("Treat a file as",): "i14_close_reports_undelivered_keep i12_keep_is_the_first_call_after_the_expiry",
     ("If a database commit",): "i14_exactly_confirmed_uploads_remain",
     ("In a service, open",): "i15_resume_lets_command_outlast_outage",
-    ("Otherwise, an outage", "Your `with` blocks then"): (
+    ("Without that option", "Your `with` blocks then"): (
         "i15_lost_lease_protects_until_block_ends i1_guardian_ends_command_of_frozen_exec"
     ),
     ("If you do not",): "i1_i7_rounding_keeps_full_grace_after_brake",
@@ -142,7 +142,7 @@ TRIED_BY = {
     ("The cluster has a",): "keep_size_estimate_matches_memory_use",
     ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
     ("`garbagetruck status` warns you",): "status_warns_as_keep_budget_fills",
-    ("A cluster that was", "A new cluster begins", "In both cases, `garbagetruck"): (
+    ("A cluster that was", "A new cluster begins", "`garbagetruck status` warns you whenever"): (
         "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
     ),
     ("`keep()` stops GarbageTruck", "Making a symbolic link"): (
