@@ -141,7 +141,7 @@ TRIED_BY = {
     ),
     ("The cluster has a",): "keep_size_estimate_matches_memory_use",
     ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
-    ("`garbagetruck status` warns you",): "status_warns_as_keep_budget_fills",
+    ("`garbagetruck status` warns you in",): "status_warns_as_keep_budget_fills",
     ("A cluster that was", "A new cluster begins", "`garbagetruck status` warns you whenever"): (
         "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
     ),
