@@ -24,7 +24,7 @@ Everyday commands:
   lease      Acquire, renew, release and show leases.
   cleanup    Show, pause, retry and discard cleanups.
   trash      List, restore and purge the files in a root's trash.
-  scan       Report which things of a store nothing explains.
+  scan       Find files or objects that nothing refers to.
   worker     Run a handler's cleanups on this machine.
   watch      Print events as they happen, one a line.
   docs       Print a page of the manual, or list the pages.

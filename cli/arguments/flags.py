@@ -186,7 +186,7 @@ class Invocation:
     tls_key: Annotated[str, _credential("TLS_KEY", "The private key of your certificate.")] = ""
     all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="In every namespace.")] = False
     request_id: Annotated[
-        str, typer.Option(metavar="UUID", help="Repeat a change with the same id, and it takes effect only once.")
+        str, typer.Option(metavar="UUID", help="An id for this change, so that repeating the command is harmless.")
     ] = ""
     yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation. Required without a terminal.")

@@ -36,7 +36,7 @@ def token(
     ] = None,
     expires: Annotated[str, typer.Option(metavar="DATE", help="Add this expiry to the line for the grants file.")] = "",
 ) -> None:
-    """Make a token. Prints it, and on the next line its proof for the grants file."""
+    """Make a token. Prints it, and then the line to put into the grants file."""
     try:
         date = dt.date.fromisoformat(expires) if expires else None
     except ValueError as error:
@@ -103,7 +103,7 @@ def check(
 
 @command(app, "who", examples=["garbagetruck access who --token-file resizer.token"])
 def who(invocation: Invocation) -> None:
-    """Show which grant your token or certificate proves, and what it may do."""
+    """Show the grant of your token or certificate, and what it allows."""
     identity = call(invocation, lambda truck: truck.access.who())
     grant, fields = identity.grant, shapes.to_json(identity)
     if invocation.output.is_structured:

@@ -260,7 +260,7 @@ def preview(
 ) -> None:
     """Show the coming cleanups, and what holds them back.
 
-    It includes what a timer or a ticket will end, and assumes that nothing changes meanwhile.
+    It includes resources whose timer or ticket will expire by then, and assumes that nothing changes meanwhile.
     """
     listing = across_namespaces(
         invocation,
@@ -317,7 +317,7 @@ def resume(
     ] = False,
     end_wait: Annotated[
         bool,
-        typer.Option("--end-wait", help="After a restore, let go of what waits or is in doubt. It lifts no pause."),
+        typer.Option("--end-wait", help="Allow the cleanup of what a restore has held back. A pause stays."),
     ] = False,
     reason: Reason = "",
 ) -> None:
@@ -405,7 +405,7 @@ def fleet_brake(
         bool | None, typer.Option("--enabled/--disabled", help="Stop all cleanups when holders everywhere go silent.")
     ] = None,
     holders_min: Annotated[
-        int | None, typer.Option(metavar="N", help="At least so many holders must be silent.")
+        int | None, typer.Option(metavar="N", help="At least this many holders must be silent.")
     ] = None,
     share: Annotated[
         float | None,
@@ -458,7 +458,7 @@ MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="One resour
 Actor = Annotated[str, typer.Option(help="The name to record with the reason. Default: user@host.")]
 Retarget = Annotated[
     bool,
-    typer.Option("--retarget", help="After a root moved: clean at the new place. Without RESOURCE: all that moved."),
+    typer.Option("--retarget", help="Clean at the new place of a moved root. Default: every resource that moved."),
 ]
 BULK = (*FILTERS, "all", "limit", "dry_run")
 
@@ -467,7 +467,9 @@ BULK = (*FILTERS, "all", "limit", "dry_run")
 class Bulk(Filtered):
     """Adds the flags of commands that act on many cleanups."""
 
-    all: Annotated[bool, typer.Option("--all", help="All that match; without filters, all of the namespace.")] = False
+    all: Annotated[
+        bool, typer.Option("--all", help="All that match the filters, or without filters the whole namespace.")
+    ] = False
     limit: Annotated[
         int | None,
         typer.Option(
@@ -536,9 +538,9 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     that waits, runs or has failed bypasses the trash from now on, too. A dead letter still needs `cleanup retry`.
 
     Holds, pauses, brakes, circuit breakers and the rest of a released TTL still apply, and a kept resource stays.
-    A new lease delays the cleanup. If that lease names the cleanup and lacks --existing, the grace applies again.
+    A new lease delays the cleanup. If it was taken with --cleanup and without --existing, the grace applies again.
 
-    It overrules locks: a file without a lease goes even if a program still has its block open, or writes to it.
+    A file without a lease is deleted even if a program still has its block open, or writes to it.
     """
     who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
@@ -691,14 +693,17 @@ def discard(
     *,
     reason: Reason = "",
     actor: Actor = "",
-    host: Annotated[str, chooser(metavar="ID", help="Instead: everything on this host, which is gone for good.")] = "",
+    host: Annotated[
+        str, chooser(metavar="ID", help="Give up all resources on this host, which is gone for good.")
+    ] = "",
 ) -> None:
-    """Give up dead letters, or a host that is gone.
+    """Give up failed cleanups, or those of a host that is gone.
 
     The resource is forgotten, and its target is never cleaned. One that has a hold is refused.
 
-    --host gives up the host's resources in every state, and without -n in every namespace. Timers and tickets end. It
-    leaves what is held, is still renewed or has a cleanup elsewhere, and refuses a host whose worker is connected.
+    --host forgets that host's resources in any state, and ends their timers and tickets. Without -n it does so in all
+    namespaces. It skips resources that are held, are still renewed, or also have a cleanup on another host or store.
+    It is refused while the host's worker is connected.
     """
     who = actor or user_at_host()
     if host:
@@ -739,7 +744,7 @@ def finish(  # noqa: PLR0917  # typer reads flags from parameters
 ) -> None:
     """Declare a stuck cleanup done or abandoned.
 
-    No handler runs, now or later. The name stays blocked while a running attempt can still take effect.
+    No handler runs, now or later. The name cannot be leased while a running attempt could still delete it.
     """
     if done == abandoned:
         raise typer.BadParameter("say what became of it: --done when it is gone, or --abandoned when it stays")

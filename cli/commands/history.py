@@ -86,7 +86,7 @@ def history(
 ) -> None:
     """Search the lasting record of deletions and keeps.
 
-    It lists how and why cleanups ended, the latest first, and says which time the history covers. It needs a storage.
+    It lists how and why cleanups ended, the latest first, and which period it covers. The nodes need a storage for it.
     """
     if resource == "":  # None is allowed
         raise typer.BadParameter("is empty; name a resource, or leave it out to list all", param_hint="RESOURCE")

@@ -32,7 +32,7 @@ app = typer.Typer()
 def init(
     path: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where the files go. It holds the cluster's keys.")],
     node: Annotated[
-        list[str] | None, typer.Option(metavar="HOST", help="A machine, as clients and nodes call it. May be repeated.")
+        list[str] | None, typer.Option(metavar="HOST", help="A machine's host name or address. May be repeated.")
     ] = None,
     root: Annotated[
         list[str] | None, typer.Option(metavar="DIR", help="A folder to clean, with a trash. May be repeated.")
@@ -47,8 +47,8 @@ def init(
     """Write the files of a production cluster.
 
     Each machine gets a folder with its configuration, certificates, grants and systemd unit. It prints the commands
-    that start the nodes. Run it again to add machines, a root for scratch data or a database. It overwrites no key and
-    no edited file, and calls no machine.
+    that start the nodes. Run it again to add machines, a root for scratch data or a database. It never overwrites a key
+    or a file that you edited, and does not contact the machines.
     """
     hosts, roots = hosts_of(node or ()), list(dict.fromkeys(root_of(each, "--root") for each in root or ()))
     scratch = "" if scratch is None else root_of(scratch, "--scratch")

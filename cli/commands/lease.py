@@ -79,7 +79,7 @@ CleanupText = Annotated[
     ),
 ]
 Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label; may be repeated.")]
-Grace = Annotated[int | None, duration(help="Wait so long after the last lease. Default: the namespace's grace.")]
+Grace = Annotated[int | None, duration(help="Time from the last lease to the cleanup. Default: the namespace's.")]
 TERMS = ("holder", "cleanup", "label", "grace", "existing", "unkeep", "root", "unkeep_all")
 
 
@@ -99,12 +99,12 @@ class Acquiring(Invocation):
     unkeep: Annotated[
         bool,
         typer.Option(
-            "--unkeep", help="Undo an earlier keep: the target of --cleanup, with all in it, is cleaned again."
+            "--unkeep", help="Undo an earlier keep, so that the target of --cleanup is deleted, with all its content."
         ),
     ] = False
     root: Root = ""
     unkeep_all: Annotated[
-        bool, typer.Option("--unkeep-all", help="As --unkeep, even if the target is kept under other names, too.")
+        bool, typer.Option("--unkeep-all", help="Like --unkeep, but also undo keeps made under other resource names.")
     ] = False
 
     def wanted(self, ttl_ms: int) -> Mapping[str, Any]:
@@ -256,12 +256,12 @@ def release(
         bool | None,
         typer.Option(
             "--on-behalf/--own",
-            help="With --on-behalf the holder may not know yet, so the cleanup waits for the rest of the TTL. "
+            help="--on-behalf delays the cleanup by the rest of the TTL, because the holder may still be at work. "
             "It is the default with --holder or --reason, and for leases of a session.",
         ),
     ] = None,
     reason: Annotated[
-        str, typer.Option(help="Why you end another holder's leases. --holder needs it if access is enforced.")
+        str, typer.Option(help="Why you end another holder's leases. Required with --holder if access is enforced.")
     ] = "",
 ) -> None:
     """Release leases, or keep their resources for good.
@@ -497,7 +497,9 @@ def close_session(
     session_id: Annotated[list[str], typer.Argument(metavar="ID...", help="The sessions.")],
     on_behalf: Annotated[
         bool,
-        typer.Option("--on-behalf/--own", help="With --on-behalf, cleanups wait for the rest of the session's TTL."),
+        typer.Option(
+            "--on-behalf/--own", help="With --on-behalf, cleanups also wait for the rest of the session's TTL."
+        ),
     ] = True,
 ) -> None:
     """Close sessions, and release all their leases.

@@ -32,7 +32,9 @@ COLUMNS = (
 )
 Id = Annotated[str, typer.Argument(metavar="ID", help="The node's id.")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is done, and show the progress.")]
-WaitTimeout = Annotated[int, duration("--wait-timeout", help="Then exit with 7. The change continues.")]
+WaitTimeout = Annotated[
+    int, duration("--wait-timeout", help="Stop waiting after this time, and exit with 7. The change continues.")
+]
 
 
 @command(app, "list", examples=["garbagetruck member list", "garbagetruck member list -o json"])
@@ -62,7 +64,7 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
     raft: Annotated[str, _address("Its Raft port.")],
     peer: Annotated[str, _address("Its port for calls that other nodes forward.")],
     disk_id: Annotated[
-        str, typer.Option(metavar="ID", help="Accept only this data folder. Cancels its node's pending removal.")
+        str, typer.Option(metavar="ID", help="Accept only the data folder with this id, even if it is being removed.")
     ] = "",
     wait: Wait = True,
     wait_timeout: WaitTimeout = "10m",  # type: ignore[assignment]  # typer parses defaults, too

@@ -96,16 +96,20 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     leases_per_holder_max: Annotated[int | None, _count("The most leases of one holder.")] = None,
     resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
     sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
-    grace_min: Annotated[int | None, duration(help="Retention: the least grace, also of existing orphans.")] = None,
+    grace_min: Annotated[
+        int | None, duration(help="The shortest grace. It also applies to things that already wait.")
+    ] = None,
     silence_wait: Annotated[int | None, duration(help="How long a silent holder is waited for. 0: not at all.")] = None,
-    scratch_grace: Annotated[int | None, duration(help="The grace of a released, unshared temporary thing.")] = None,
+    scratch_grace: Annotated[
+        int | None, duration(help="The grace of a temporary thing that one block used and finished.")
+    ] = None,
     attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,
     brake: Annotated[
         bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
     ] = None,
-    brake_holders_min: Annotated[int | None, _count("At least so many holders must be silent.")] = None,
+    brake_holders_min: Annotated[int | None, _count("At least this many holders must be silent.")] = None,
     brake_share: Share = None,
     brake_window: Annotated[int | None, duration(help="The holders must go silent within this time.")] = None,
     brake_wait_max: Annotated[int | None, duration(help="How long the brake waits for the holders.")] = None,
@@ -113,7 +117,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 ) -> None:
     """Create a namespace, or change its settings.
 
-    Settings that you leave out stay. A limit below the current usage refuses new leases, and ends none.
+    Settings that you leave out stay. If a limit is below the usage, new leases are refused, and existing ones stay.
     """
     name = name or invocation.namespace
     if brake is False:

@@ -205,7 +205,9 @@ def unhold(
     invocation: Invocation,
     resource: Name = "",
     hold_id: Annotated[str, typer.Argument(metavar="HOLD_ID", help="The hold's id, as `resource get` shows it.")] = "",
-    hold: Annotated[str, chooser(metavar="ID", help="Instead: remove this hold from every resource that has it.")] = "",
+    hold: Annotated[
+        str, chooser(metavar="ID", help="Remove the hold with this id from every resource that has it.")
+    ] = "",
     prefix: Prefix = "",
 ) -> None:
     """Remove a hold.
@@ -332,7 +334,9 @@ def forget(
 
 
 @command(app, "stories", MUTATION, CONFIRMATION, examples=["garbagetruck resource stories --keep 30d --yes"])
-def stories(invocation: Invocation, keep: Annotated[int, duration(help="From a minute to ten years.")]) -> None:
+def stories(
+    invocation: Invocation, keep: Annotated[int, duration(help="How far back, from a minute to ten years.")]
+) -> None:
     """Set how far back `resource explain` can look.
 
     This covers ended leases, cleaned resources and failures in all namespaces. The default is 7 days. A busy cluster

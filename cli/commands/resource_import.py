@@ -63,19 +63,21 @@ NameTemplate = Annotated[
 )
 def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="JSON, or with --cleanup any listing; `-` is stdin.")],
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="JSON lines, or any listing if you give --cleanup; `-` is stdin.")
+    ],
     cleanup: CleanupTemplates = None,
     name: NameTemplate = None,
     format: FormatFlag = None,  # noqa: A002  # it names the flag's variable
     column: ColumnFlag = None,
-    ttl: Annotated[int, duration(help="How long each trial lease lives: till then nothing is cleaned.")] = "1d",  # type: ignore[assignment]  # typer parses it
+    ttl: Annotated[int, duration(help="How long each trial lease lasts. Nothing is cleaned before that.")] = "1d",  # type: ignore[assignment]  # typer parses it
     holder: Annotated[str, typer.Option(help="Who holds the trial leases. Default: as for `lease acquire`.")] = "",
     grace: Annotated[int | None, duration(help="Time between the last lease and the cleanup.")] = None,
-    from_line: Annotated[int, typer.Option(metavar="N", min=1, help="Begin with this line, the first is 1.")] = 1,
-    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Import the good lines though others are bad.")] = False,
+    from_line: Annotated[int, typer.Option(metavar="N", min=1, help="Begin with this line. The first line is 1.")] = 1,
+    skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Skip bad lines, and import the others.")] = False,
     root: Root = "",
 ) -> None:
-    """Register what exists already, each with a trial lease. May be repeated."""
+    """Track existing things, each under a trial lease. It is safe to run again."""
     report = ImportReport(describe=partial(_describe, invocation))
     templates = Templates.of(cleanup, name, format, column)
     hosting = Hosting.of(root)

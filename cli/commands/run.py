@@ -24,7 +24,7 @@ def run(  # typer reads flags from parameters
     dir: Annotated[  # noqa: A002  # as in `temp_dir`
         str | None, typer.Option(help="Where to make the folder. Default: GARBAGETRUCK_DIR, or the default root.")
     ] = None,
-    ttl: Annotated[int, duration(help="How long this machine may be silent before it counts as dead.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
+    ttl: Annotated[int, duration(help="After a crash, the folder's lease ends within this time.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
     grace: Grace = None,
     label: Labels = None,
 ) -> None:

@@ -62,11 +62,13 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     references: Annotated[
         list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
     ] = None,
-    older_than: Annotated[int, duration(help="Things that changed within this time are young.")] = "3d",  # type: ignore[assignment]  # typer parses it
-    import_file: Annotated[str, typer.Option(metavar="FILE", help="Write the unexplained for `resource import`.")] = "",
+    older_than: Annotated[int, duration(help="Things that changed within this time are too young to report.")] = "3d",  # type: ignore[assignment]  # typer parses it
+    import_file: Annotated[
+        str, typer.Option(metavar="FILE", help="List the unexplained things here, for `resource import`.")
+    ] = "",
     name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
     allow: Annotated[
-        list[Doubt] | None, typer.Option(help="Write the import file despite this; may be repeated.")
+        list[Doubt] | None, typer.Option(help="Write the import file despite this problem; may be repeated.")
     ] = None,
     format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002  # the flag
     column: Annotated[
@@ -77,10 +79,10 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
     endpoint_url: Annotated[str, typer.Option(metavar="URL", help="The bucket's store, if it is not AWS.")] = "",
 ) -> None:
-    """Report which things of a store nothing explains. It deletes nothing.
+    """Find files or objects that nothing refers to. It deletes nothing.
 
-    Each thing is tracked or kept by the cluster, referenced by your application, young, mentioned in its lists, or else
-    unexplained. References that match nothing are missing. `garbagetruck docs scan` has the rest.
+    A thing is reported as unexplained if it is old enough, the cluster neither tracks nor keeps it, and your references
+    do not mention it. References that match nothing are reported as missing. See `garbagetruck docs scan`.
     """
     started_s, references = time.time(), references or []
     _check_flags(invocation, [folder, bucket, listing], references, cleanup)

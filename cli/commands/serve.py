@@ -63,7 +63,7 @@ BasePort = Annotated[
 ]
 FileRoots = Annotated[
     list[Path] | None,
-    typer.Option(metavar="DIR", help="Another root for `file`, which then removes no folders. May be repeated."),
+    typer.Option(metavar="DIR", help="Another folder to clean; may be repeated. `file` then removes only files."),
 ]
 Postgres = Annotated[
     str, typer.Option(metavar="embedded|DSN", help="The server for --storage postgres. Default: an embedded one.")

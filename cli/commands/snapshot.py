@@ -447,7 +447,7 @@ Incarnation = Annotated[
         min=1,
         max=INCARNATION_MAX,
         metavar="N",
-        help="Number of the cluster's next incarnation. Default: one above the highest known.",
+        help="A number that rises with each restore. Default: one above the highest known.",
     ),
 ]
 At = Annotated[

@@ -39,7 +39,7 @@ DONE_COLUMNS = (*COLUMNS[:4], *COLUMNS[5:7])
 
 Paths = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[PATH]...", help="Only these, and what was below them. Relative to the root, or absolute."),
+    typer.Argument(metavar="[PATH]...", help="Only these files or folders, relative to the root or absolute."),
 ]
 RootFolder = Annotated[str, typer.Option("--root", metavar="DIR", help="The root of a file handler or of a worker.")]
 FILTERS = ("prefix", "since", "until")
@@ -95,8 +95,8 @@ def list_(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """Move things from the trash back to their paths.
 
-    Nothing is overwritten. Of several versions of a path, the newest chosen one comes back. The cluster does not track
-    a restored thing until it is leased again.
+    Nothing is overwritten. If the filters match several versions of a path, the newest comes back. The cluster does
+    not track a restored thing until it is leased again.
     """
     selection, dry_run = invocation.selection(paths), invocation.dry_run
     with _opened(root) as trash:

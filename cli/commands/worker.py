@@ -82,7 +82,7 @@ def worker(  # typer reads flags from parameters
     COMMAND runs once for each cleanup, without a shell, and deletes $CLEANUP_PATH. Its exit code is the answer: 0
     deleted, 196 already gone, 197 accepted, 198 not yet, 199 keep. Any other code is a failure, and is retried. All its
     processes are killed at the attempt's deadline, which the handler's attempt_timeout sets. They get SIGTERM a second
-    before that, or --kill-after. With that flag they also get it if the worker is stopped or dies.
+    earlier. --kill-after changes that time, and also sends them SIGTERM if the worker is stopped or dies.
 
     With --root, COMMAND runs in that folder. Without COMMAND, the worker itself removes files and folders below that
     root.
