@@ -98,7 +98,7 @@ class Namespace:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What a caller may do; docs/operations/security.md describes the fields."""
+    """What a caller may do; docs/reference/grants.md describes the fields."""
 
     name: str
     role: str

@@ -67,7 +67,7 @@ class GrantsError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What one kind of caller may do. docs/operations/security.md describes the fields."""
+    """What one kind of caller may do. docs/reference/grants.md describes the fields."""
 
     name: str
     role: str
