@@ -94,7 +94,7 @@ def _commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_st
         yield "# First mount the same storage at the new root on every machine."
     if folder.is_new:
         founder, *new = new
-        yield "# Found the cluster. Each machine needs the package, and must let you in with ssh and sudo."
+        yield "# Create the cluster. Each machine needs the package, and must let you in with ssh and sudo."
         yield f"sh {file('send')} --bootstrap {founder}"
     if new:
         yield "# Add the other machines. Each must mount the same storage at every root."
