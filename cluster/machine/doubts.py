@@ -8,6 +8,7 @@
 A namespace has one row for all its things, so ending the doubt takes the same time for any number of them.
 """
 
+from collections.abc import Iterable
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -25,10 +26,10 @@ def covers(state: State, resource: Resource) -> bool:
     return resource.generation >> TOKEN_COUNTER_BITS < doubt.before_incarnation or resource.doubt_token == doubt.token
 
 
-def begin(state: State) -> None:
-    """Put all that the backup knew in doubt."""
+def begin(state: State, namespaces: Iterable[str]) -> None:
+    """Put all that the backup knew of these namespaces in doubt."""
     token = state.incarnation << TOKEN_COUNTER_BITS
-    for name in state.namespaces:
+    for name in namespaces:
         state.doubts.put(name, Doubt(name, token, token, state.incarnation))
     index(state)
 

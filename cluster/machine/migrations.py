@@ -5,7 +5,17 @@ An upgrade frees nothing that a brake holds: where a fact was not recorded, the 
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, cleanups, keeps, namespaces, resources, stores, transitions
+from garbagetruck.cluster.machine import (
+    brakes,
+    cleanups,
+    doubts,
+    keeps,
+    namespaces,
+    quarantine,
+    resources,
+    stores,
+    transitions,
+)
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, EXPIRY, Namespace, Retiming
 from garbagetruck.cluster.machine.state import State
@@ -68,6 +78,11 @@ def _remember_keeps(state: State) -> None:
         keeps.set_budget(state, keeps.KEEPS_MIB_DEFAULT)
 
 
+def _doubt_unfinished_restore(state: State) -> None:
+    """A cluster that was restored at an earlier level has cleaned nothing of the backup while it still waits."""
+    doubts.begin(state, [name for name in state.namespaces if quarantine.left_ms(state, name) is not None])
+
+
 _STEPS = (
     (Features.renewers, _note_renewers),
     (Features.lease_ends, _mark_expired),
@@ -78,4 +93,5 @@ _STEPS = (
     (Features.stores, stores.note_earlier_uses),
     (Features.restored_steps, cleanups.mark_restored),
     (Features.departures, brakes.assume_losses),
+    (Features.doubts, _doubt_unfinished_restore),
 )

@@ -84,7 +84,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
         cleanups.void(state, resource)
     cleanups.mark_restored(state)
     if state.features.doubts:
-        doubts.begin(state)
+        doubts.begin(state, state.namespaces)
     _pause(state, succession.source)
 
 

@@ -132,6 +132,16 @@ def test_older_backup_is_in_doubt_unless_the_founder_stays_at_its_level(level, g
     assert ready(log) == goes
 
 
+@pytest.mark.parametrize(("waited_ms", "goes"), [(0, set()), (DAY_MS, {"old"})])
+def test_i14_upgrade_within_the_wait_of_a_restore_begins_the_doubt(waited_ms, goes):
+    orphan(log := MachineDriver().begin(level=10), "old")
+    restore(log, level=10)
+    log.advance(waited_ms)
+    log.upgrade()
+    log.advance(DAY_MS)
+    assert ready(log) == goes
+
+
 @pytest.mark.parametrize("name", ["old", "anew"])
 def test_i14_cancelled_erasure_brings_the_doubt_back(log, name):
     orphan(log, "anew", lost_generation=LOST)
