@@ -140,15 +140,17 @@ def taken_roots(call: Call) -> dict[str, str]:
     return taken
 
 
-def rival_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refused | None:
-    """The answer to a keep in one of the `taken_roots`. It is recorded anyway, as the root may return (I12).
-
-    A repeated keep has no cleanups any more, so it may be in any of them.
-    """
+def rival_in(call: Call, cleanups: Sequence[CleanupSpec]) -> str:
+    """Why these targets lie in one of the `taken_roots`. A repeated keep has no cleanups, so it may be in any."""
     for start, why in taken_roots(call).items():
         if not cleanups or any(call.node.cleanups.own_spelling(each).startswith(start) for each in cleanups):
-            return Refused(Reason.INVALID_ARGUMENT, f"this cluster cannot protect what is kept in {start}: {why}")
-    return None
+            return f"this cluster cannot protect anything in {start}: {why}"
+    return ""
+
+
+def rival_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refused | None:
+    """The answer to a keep in one of the `taken_roots`. It is recorded anyway, as the root may return (I12)."""
+    return Refused(Reason.INVALID_ARGUMENT, why) if (why := rival_in(call, cleanups)) else None
 
 
 def lacking(handler: str) -> CallError:

@@ -160,6 +160,10 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
 def _doubt(call: Call, thing: _Thing) -> str:
     """Why a thing without an owner may not be permanent. Raises instead if it is named as a temporary one."""
     machine, place = call.node.machine, thing.place
+    if thing.cleanup and (rival := places.rival_in(call, (thing.cleanup,))):
+        if DRAWN_NAME.search(place.path):
+            raise _owner_unknown(place, rival)
+        return rival
     if None not in (machine.quarantine_left_ms, machine.wait_left_ms(call.namespace)):  # its maker may still come back
         if DRAWN_NAME.search(place.path):
             raise _owner_unknown(place, "the cluster was restored; try again when its wait for heartbeats is over")

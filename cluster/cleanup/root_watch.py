@@ -1,4 +1,4 @@
-"""Compares the log with what each root remembers of it, and stops the cleanups in a root that knows more (I14, I18).
+"""Compares the log with what each root remembers of it, and stops the cleanups if a root knows more (I14, I18).
 
 Invariants:
 
@@ -6,6 +6,7 @@ Invariants:
 - Only a leader judges, once a majority has confirmed it. So neither a lagging nor a deposed node raises an alarm.
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
   operator removes the file.
+- A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops.
 - A root has one writer. Another incarnation takes it over only once that has stopped.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
@@ -120,7 +121,7 @@ class RootWatch:
             while True:
                 self._wake.clear()
                 roots = [(name, each) for name in self.registry.names for each in self._roots_of(name)]
-                self.registry.take_root_problems({name: text for name, each in roots if (text := self._problem(each))})
+                self.registry.take_root_problems(self._problems(roots))
                 for _, root in roots:
                     if self.leadership.leading and (root.look is None or root.look.done()):
                         root.look, root.look_began_s = looks.create_task(self._look(root)), self._now_s()
@@ -138,6 +139,13 @@ class RootWatch:
         if (key := (store.prefix, store.id)) not in self._roots:
             self._roots[key] = _Root(ProgressFile(store.prefix.removeprefix(f"{SCHEME}:"), store.id, self.cluster_id))
         return self._roots[key]
+
+    def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
+        problems = {name: text for name, each in roots if (text := self._problem(each))}
+        for _, root in roots:
+            if (known := self._conflict(root)) and known.kind is not Conflict.CONTESTED:
+                return dict.fromkeys(self.registry.names, self._problem(root)) | problems
+        return problems
 
     def _problem(self, root: _Root) -> str:
         if known := self._conflict(root):

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import garbagetruck
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, lay_out_one_node, ready_node
@@ -60,6 +61,10 @@ class Lone:
         assert (words in status, "handler accept" in status) == (True, False)
         assert (self.root / name).exists()
 
+    def why_disabled(self, handler):
+        with garbagetruck.connect_sync(str(self.plan.api), timeout=30) as truck:
+            return next(each.disabled_because for each in truck.handlers() if each.name == handler)
+
     def progress(self):
         return json.loads(self.file.read_text())
 
@@ -88,6 +93,7 @@ def test_i14_node_from_an_older_image_deletes_nothing(tmp_path, monkeypatch, cas
         node.line("lease release", lease)
         if not away:
             node.holds_back("kept", "is ahead of this cluster")
+            assert "is ahead" in node.why_disabled("worker")  # it has no root, but may have lost keeps, too
         while node.applied() <= remembered["index"]:
             node.line("lease acquire filler --ttl 1h")
     if away:
@@ -127,6 +133,13 @@ def test_i1_second_incarnation_leaves_the_root_to_the_first(tmp_path):
     with first.running():
         first.line("lease release", first.lease("late"))
         first.holds_back("late", "has passed to incarnation 2")
+        (unknown := first.root / "gt0ym2qjbta43qgy").touch()  # the later incarnation may have leased it
+        with (
+            garbagetruck.connect_sync(str(first.plan.api), timeout=2) as truck,
+            pytest.raises(garbagetruck.Unavailable, match="belongs to incarnation 2"),
+            truck.use(unknown),
+        ):
+            pass
         for lease in [first.lease("result")] * 2:
             assert "cannot protect" in first.line("lease release --keep-resource", lease, exits=1)[1]
 
