@@ -314,7 +314,7 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for_all_ms = machine.quarantine_left_ms
     if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):  # an operator has ended one
         for_all_ms = None
-    if for_all_ms is not None:
+    if for_all_ms:  # 0 if there were only timers, for which each namespace has its own wait
         text = f"the cluster was restored, so cleanups{but} wait for holders that the backup may lack"
         yield notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.in_doubt()

@@ -183,3 +183,13 @@ def test_i14_unkept_resource_shows_that_the_backup_lacked_its_keep(log):
     token = log.resource("old").generation
     restore(log)
     assert [log.machine.backup_lacked(token, "forgotten", ("default", each)) for each in ("old", "x")] == [True, False]
+
+
+def test_i9_status_tells_only_of_the_namespace_if_only_timers_are_waited_for():
+    log = MachineDriver().begin()
+    log.lease(ttl_ms=40_000, cleanup=file("r"))
+    restore(log, resume=False)
+    assert log.machine.quarantine_left_ms == 0
+    (wait,) = (each for each in notices.held_back(log.machine, log.at_ms, {}, ()) if each.kind == "restored")
+    assert wait.namespace == "default"
+    assert wait.description.endswith("for up to 40s after cleanups are resumed")
