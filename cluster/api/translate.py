@@ -14,6 +14,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment
+from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.waits import REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.gateway import ReadView
@@ -445,6 +446,8 @@ def _summary_of_end(told: Story, view: ReadView) -> str:
         if cleaned.steps is not None:
             earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
             return f"all its cleanups were done {when}: first {earlier}; then {ending_of(cleaned)}"
+        if cleaned.outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts == 1 and DRAWN_NAME.search(cleaned.name):
+            return f"already gone, as is normal after keep_as or a rename: {cleaned.cleanup.target}; looked for {when}"
         return {
             CleanupOutcome.DELETED: f"{ending_of(cleaned)}{'; moved there' if cleaned.trash else ''} {when}",
             CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; looked for {when}",
@@ -528,6 +531,8 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
     since = f"an orphan for {_since(resource.orphaned_ms, view)}{_cause(told, 'since')}"
     if kept:
         return since + kept
+    if resource.moved_away and resource.kept_as:
+        since = f"keep_as has moved it away, and its old name has been {since}"
     if resource.steps is not None and resource.steps.done:
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
     if resource.interrupted is not None:

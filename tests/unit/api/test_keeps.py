@@ -195,3 +195,14 @@ async def test_i15_lease_is_released_by_acquire_request_id(api):
     answer = await api.leases.BatchRelease(request)
     assert (answer.released, [each.index for each in answer.errors]) == (1, [0])
     assert api.gateway.machine.resource("default", "r").leases == (wanted.id,)
+
+
+async def test_explain_of_a_name_that_keep_as_has_left(api):
+    name = "/gt0aaaaaaaaaaaaa"
+    lease = await acquire(api, name, name[1:])
+    await api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id, moved_away=True, kept_as=True))
+    assert (await explain(api, name)).summary.startswith("keep_as has moved it away")
+    end_step(api, name, ReportResult.ALREADY_GONE)
+    summary = (await explain(api, name)).summary
+    assert "keep_as" in summary
+    assert "nothing was there" not in summary
