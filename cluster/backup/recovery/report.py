@@ -7,18 +7,13 @@ from garbagetruck.cluster.backup.recovery.restore import Restored
 from garbagetruck.cluster.backup.recovery.sources import Source, StoredSource
 from garbagetruck.cluster.machine import features
 
-PROTECTION_MISSING = (
-    " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
-    " resume cleanups."
-)
-"""The quarantine does not protect these resources, because no holder renews them."""
+PROTECTION_MISSING = " Holds, keeps and forgets may be missing, too. Repeat them before you resume cleanups."
+"""The quarantine does not protect their resources, because no holder renews them."""
 IN_DOUBT = (
-    "Resuming alone does not clean those resources, though, because all that the backup knew is in doubt. `garbagetruck "
-    "docs disaster-recovery` shows how to keep it, or let it go."
+    "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
+    " disaster-recovery` shows how to keep what you need, and how to have the rest cleaned."
 )
-NO_DOUBT = (
-    "At this node.feature_level nothing is in doubt, so a thing whose keep is missing is deleted after you resume."
-)
+NO_DOUBT = "At this node.feature_level nothing is in doubt, so resuming deletes a thing whose hold or keep is missing."
 NO_REPEATS = (
     " At node.feature_level {level}, clients cannot repeat their lost keeps, and a lost ticket is called gone. Unless"
     " you must go back to an older version, remove that setting, and restore again into an empty folder."

@@ -292,6 +292,8 @@ def test_i2_restore_warns_of_missing_journal(folder: Path, config: Path) -> None
 def test_i9_restore_warns_of_lost_holds_and_keeps(folder: Path, config: Path) -> None:
     reported = run("restore", "--from", folder, "--config", config, "--yes").stderr
     assert "Holds, keeps and forgets may be missing" in reported
+    assert "so resuming does not clean it" in reported
+    assert "would be cleaned" not in reported
 
 
 def test_restore_prints_table_and_next_steps(folder: Path, config: Path, tmp_path: Path) -> None:
