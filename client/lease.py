@@ -22,7 +22,7 @@ from garbagetruck.v1 import lease_pb2
 CLOCK_CHECK_S_MAX = 1.0
 """The loop's timers do not count suspend, so a wait for a deadline reads the clock at least this often."""
 
-NOT_RENEWED = "its time is over, and no renewal was acknowledged"
+NOT_RENEWED = "its TTL ran out before a renewal was acknowledged"
 NO_HEARTBEAT = (
     f"{NOT_RENEWED}: the cluster was out of reach, this process was paused, or a native call kept Python's GIL "
     "(use resume=True, make such a call in another process, or choose a TTL of twice its duration)"

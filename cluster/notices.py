@@ -209,7 +209,7 @@ def alarms(heard: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
     """Why holders cannot renew, or cannot protect what they begin to use."""
     if not leader_id:
         yield Critical("no leader is known")
-    stop = "no lease or session is begun until"
+    stop = "new leases and sessions are refused until"
     for each in heard:
         if each.storage_low:
             yield Critical(f"the disk of {each.node_id} is almost full: {stop} there is space")
@@ -315,7 +315,7 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):  # an operator has ended one
         for_all_ms = None
     if for_all_ms:  # 0 if there were only timers, for which each namespace has its own wait
-        text = f"the cluster was restored, so cleanups{but} wait for holders that the backup may lack"
+        text = f"the cluster was restored, so cleanups{but} wait for holders that the backup does not know"
         yield notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.in_doubt()
     for name, left_ms in waits_ms.items():
@@ -334,9 +334,9 @@ def _in_doubt(name: str, number: int, end_wait: str) -> Notice:
     look = f"garbagetruck resource list -n {name} --state in_doubt"
     keep = f"garbagetruck {LEASE_TO_KEEP} -n {name} -- | xargs -r garbagetruck {KEEP_LEASES} -n {name}"
     text = (
-        f"namespace {name} has {counted(number, 'thing')} in doubt, because the restore may have lost keeps; keep those"
-        " that your application needs, which scan --references finds (see `garbagetruck docs disaster-recovery`), or keep"
-        f" them all{'; going on deletes the rest' if end_wait else ''}"
+        f"namespace {name} has {counted(number, 'thing')} in doubt, because the restore may have lost keeps; keep them"
+        " all, or find the ones that you need with scan --references and keep those (see `garbagetruck docs"
+        f" disaster-recovery`){'; ending the wait deletes the rest' if end_wait else ''}"
     )
     return Notice(Wait.RESTORED, text, look, end_wait, name, keep_all=f"{look} -o name | xargs -rd '\\n' {keep}")
 
@@ -369,8 +369,8 @@ def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice
     text = (
         f"{', '.join(holders)} in namespace {name} {'have' if holders[1:] else 'has'} been silent for"
         f" {format_remaining(clock_ms - sessions[-1].heard_ms)} in {counted(len(sessions), 'session')}; the leases"
-        f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later}; go on only if those"
-        " programs are dead"
+        f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later}; close the sessions"
+        " only if those programs are dead"
     )
     look += "" if holders[1:] else f" --holder={shlex.quote(holders[0])}"
     go_on = f"garbagetruck session close -n {name} {' '.join(each.session_id for each in sessions)}"
@@ -384,8 +384,8 @@ def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> 
         text = (
             f"{oldest.name if is_named else 'a thing'} in namespace {name} is still locked,"
             f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease"
-            f"{f', and so are {len(others)} more' if others else ''}; a program has its block open, or has left a child"
-            " behind; end that process, or go on if it does not need the thing"
+            f"{f', and so are {len(others)} more' if others else ''}; a program still has its block open, or a child"
+            " process of it still runs; end that process, or clean the thing now if it is not needed"
         )
         go_on = f"garbagetruck cleanup now -n {name} --reason 'not in use' {shlex.quote(oldest.name)}"
         yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on * is_named, name)
@@ -426,7 +426,7 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for each in machine.breakers():
-        text = f"the breaker of handler {each.handler} is open: {each.reason}; it closes when a trial succeeds"
+        text = f"the breaker of handler {each.handler} is open: {each.reason}; it closes when a trial cleanup succeeds"
         if each.trial_ms > clock_ms:
             text += f", and the next one is in {format_remaining(each.trial_ms - clock_ms)}"
         go_on = f"garbagetruck cleanup close-breaker {shlex.quote(each.handler)}"
@@ -440,7 +440,7 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
         if number := usage.contains_kept:
             text = (
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
-                "preview shows how to erase each, or give it up"
+                "preview shows how to erase or forget each one"
             )
             yield Notice(Wait.CONTAINS_KEPT, text, f"garbagetruck cleanup preview -n {name}", namespace=name)
         if usage.dead_letters:
@@ -460,18 +460,18 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
 
     if number := usage.refused_leases:
         text = (
-            f"namespace {name} keeps {counted(number, 'resource')} whose holders were refused; remove the hold "
+            f"namespace {name} protects {counted(number, 'resource')} whose holders were refused; remove the hold "
             f"{REFUSED_HOLD} once the holders have their leases back"
         )
         if machine.was_restored_recently:
-            text += "; a holder whose ticket the restore has lost gets none back, so wait until it has finished"
+            text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
         look, go_on = command("list", REFUSED_HOLD), command("unhold", REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
     if number := usage.refused_keeps:
         text = (
-            f"namespace {name} has {counted(number, 'resource')} with the hold {KEEP_REFUSED_HOLD}, meant to be "
-            f"permanent; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing --keep-resource "
-            "-- true`, which removes the hold"
+            f"namespace {name} has {counted(number, 'resource')} with the hold {KEEP_REFUSED_HOLD}, because a keep "
+            f"was refused; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing "
+            "--keep-resource -- true`, which removes the hold"
         )
         look = command("list", KEEP_REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name, severity=Severity.CRITICAL)

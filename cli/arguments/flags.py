@@ -243,7 +243,7 @@ class Invocation:
             return
         if not can_ask():
             raise typer.BadParameter(
-                f"{danger} There is no terminal to confirm on: add --yes if that is meant", param_hint="--yes"
+                f"{danger} There is no terminal to ask on, so add --yes to confirm", param_hint="--yes"
             )
         try:
             typer.confirm(f"{printable(danger)} Go on?", abort=True, err=True)

@@ -232,9 +232,7 @@ def _print_record(invocation: Invocation, listing: Callable[[Truck, int], Listin
     since = time_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
     further = advised(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
-    note(
-        f"The record {extent}.", f"With a storage, {further} finds earlier deletions; without one, the nodes' logs do."
-    )
+    note(f"The record {extent}.", f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.")
     if not invocation.all_namespaces:
         note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
 
@@ -327,7 +325,7 @@ def resume(
     It asks for confirmation with -A, --release-brake or --end-wait.
     """
     if end_wait and (all_namespaces or release_brake):
-        raise typer.BadParameter("it goes with one namespace, and without --release-brake", param_hint="--end-wait")
+        raise typer.BadParameter("cannot be combined with -A or --release-brake", param_hint="--end-wait")
     if end_wait:
         _confirm_end_of_wait(invocation)
     elif all_namespaces and release_brake:
@@ -366,8 +364,8 @@ def _confirm_end_of_wait(invocation: Invocation) -> None:
         note(printable(name))
     note(f"{counted(len(names), 'thing')} due now; `cleanup preview -n {invocation.namespace} --all` shows all to come")
     invocation.confirm(
-        f"What is due or in doubt in {invocation.namespace} will be deleted once it has no lease, even if the restore has "
-        "lost a keep, ticket or timer of it."
+        f"Everything in {invocation.namespace} that is due or in doubt will be deleted once it has no lease, even if"
+        " the restore lost its keep, ticket or timer."
     )
 
 
@@ -387,7 +385,7 @@ def close_breaker(
 
     It closes the handler's circuit breaker in the whole cluster, without waiting for a successful trial.
     """
-    invocation.confirm(f"Cleanups of {handler} are tried again, all of them, and each failure counts.")
+    invocation.confirm(f"All cleanups of {handler} will be tried again, and each failure uses up an attempt.")
     call(invocation, lambda truck: truck.cleanups.close_breaker(handler, reason=reason))
     print_done(invocation.output, {"handler": handler}, "handler", f"cleanups of {handler} go on")
 
@@ -547,7 +545,7 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
         call(invocation, lambda truck: _warn_of_others(truck, invocation))
-        note(f"Kept things are not among these, and stay. {TO_ERASE}")
+        note(f"Things that were kept are not included, and stay. {TO_ERASE}")
         _settle(invocation, Verdict.NOW, reason, who)
         return
     seen = call(invocation, lambda truck: _read_to_erase(truck, invocation))
@@ -578,7 +576,7 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
             note(f"Warning: {resource}: {shapes.in_trash(shapes.to_json(story.resource))}. {TO_PURGE}")
         if story.kept:
             erase = completed(about(invocation, resource, kept_cleanups(story)), ERASING)
-            note(f"Warning: a thing of the name {resource} was kept, and stays. {erase}")
+            note(f"Warning: something named {resource} was kept, so it stays. {erase}")
         if story.resource and story.resource.in_doubt:
             note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
     return await truck.resources.get(resource)
@@ -708,7 +706,7 @@ def discard(
     who = actor or user_at_host()
     if host:
         if resource or any(getattr(invocation, flag) for flag in (*FILTERS, "limit", "request_id")):
-            raise typer.BadParameter("chooses by itself; only -n narrows it", param_hint="--host")
+            raise typer.BadParameter("cannot be combined with any filter but -n", param_hint="--host")
         if not reason.strip() and not invocation.dry_run:
             raise typer.BadParameter("is required to give up a host; say why", param_hint="--reason")
         is_named = getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE"
@@ -769,7 +767,7 @@ def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool
     selects = invocation.all or any(getattr(invocation, flag) for flag in FILTERS)
     if resource:
         if selects or invocation.dry_run:
-            raise typer.BadParameter("RESOURCE names one already; leave out the flags that choose several")
+            raise typer.BadParameter("give either a RESOURCE or flags that choose several, not both")
         return False
     if not (selects or retarget):
         raise typer.BadParameter(
@@ -816,7 +814,7 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
             call(invocation, work)
     except typer.Exit:
         _print_report(invocation, report)
-        note("Not all was done: run it again; it skips those that are done.")
+        note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     _print_report(invocation, report)
     if is_now:
@@ -827,7 +825,7 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
 
 def _tell_why_none(invocation: Bulk, verdict: Verdict) -> None:
     which = "resources without a lease" if verdict is Verdict.NOW else "dead letters"
-    note(f"Nothing matches: only {which} of namespace {invocation.namespace} are chosen.")
+    note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
     note(f"{advised(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
     if verdict is Verdict.ABANDONED and HOST_FORM.fullmatch(invocation.error_contains):
         note(f"To give up everything on that host, write --host {invocation.error_contains} instead.")

@@ -160,5 +160,5 @@ def _hints(invocation: Invocation, target: str, causes: list[str] | None, *, has
         yield f"Only namespace {invocation.namespace} was searched; -A searches all."
     if not has_rows:
         pending = advised(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
-        yield f"A cleanup that has deleted only a part has not ended; {pending} shows those."
+        yield f"Cleanups that have deleted only a part are not listed here; {pending} shows them."
     yield from words.target_hints(target)

@@ -105,7 +105,7 @@ def _commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_st
     if not folder.is_new and (adds_scratch or adds_storage):
         yield "# Then restart one node at a time: see `garbagetruck docs production`."
     if folder.is_new or adds_scratch:
-        yield "# Take the operator's variables. An application's are in /etc/garbagetruck/app.env on each machine."
+        yield "# Load the operator's variables. Applications use /etc/garbagetruck/app.env on each machine."
         yield f". {file('operator.env')}"
     if adds_scratch:
         yield f"garbagetruck namespace set {SCRATCH} --grace-min 10s"

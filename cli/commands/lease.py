@@ -166,7 +166,7 @@ def _acquire_existing(invocation: Invocation, names: list[str], **wanted: Any) -
     """Each name is leased or refused separately."""
     if wanted["cleanup"] or not wanted["existing"]:
         raise typer.BadParameter(
-            f"{names[1]!r} is a second resource; several go with --existing, and without --cleanup"
+            f"{names[1]!r} is a second resource; to lease several, add --existing and leave out --cleanup"
         )
     del wanted["hosting"]
     requests = [LeaseRequest(resource=name, **wanted) for name in names]
@@ -187,7 +187,7 @@ async def _acquire(
     if lease.similar_resource:
         note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
     if lease.kept:
-        note(f"Note: {leases.kept_note(lease)}. This does not say that it exists. {erase}")
+        note(f"Note: {leases.kept_note(lease)}. The cluster does not know whether it still exists. {erase}")
     if lease.contains_kept:
         note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
     return lease, LeaseRequest(resource=resource, **wanted)
@@ -225,7 +225,7 @@ def renew(
     done, refused = [], {}
     results = call(as_sign_of_life(invocation), work)
     if not results:
-        fail(f"{holder} has no lease; {advised(invocation, 'lease list')} shows who has", Exit.NOT_FOUND)
+        fail(f"{holder} has no lease; {advised(invocation, 'lease list')} shows all holders", Exit.NOT_FOUND)
     for lease_id, result in results:
         if isinstance(result, GarbageTruckError):
             refused[lease_id] = result
@@ -308,7 +308,7 @@ def release(
 def _note_waiting(invocation: Invocation) -> None:
     note(CLEANUP_WAITS)
     sessions = advised(invocation, "session list")
-    note(f"a session that lives on can notice this too late; to be certain, close it ({sessions} shows them)")
+    note(f"a holder with an open session may notice this too late; to be safe, close the session (see {sessions})")
 
 
 async def _may_be_relied_on(truck: Truck, ids: Sequence[str]) -> bool:

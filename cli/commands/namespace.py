@@ -176,7 +176,9 @@ def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms
         effects.append(f"A scratch grace only shortens the grace, which is {format_duration(new_ms)}.")
     if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
         again = advised(invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name)
-        effects.append(f"That unsets its scratch grace, so finished scratch waits as long. {again} sets it again.")
+        effects.append(
+            f"This unsets the scratch grace, so scratch now waits for the full grace. {again} sets it again."
+        )
     return effects
 
 

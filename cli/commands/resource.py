@@ -245,7 +245,7 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
     try:
         call(invocation, lambda truck: together(remove(truck) for _ in range(UNHOLDS_AT_ONCE_MAX)))
     except typer.Exit:
-        note("Not all was done: run it again; it skips those that are done.")
+        note("The command did not finish. Run it again, and it skips what is already done.")
         raise
     fields = {"hold_id": hold_id, "resources": len(names)}
     print_done(invocation.output, fields, "hold_id", f"took {hold_id} off {chosen}")
@@ -351,7 +351,7 @@ def stories(
 # -- The output of `explain` -------------------------------------------------------------------------------------------
 
 TRASH_MAY_DIFFER = (
-    "The cluster does not learn of a restore or a purge. To see what is there now: garbagetruck trash list --root ROOT"
+    "It may have been restored or purged since. To see what is in the trash: garbagetruck trash list --root ROOT"
 )
 
 

@@ -131,7 +131,7 @@ def _run(invocation: Invocation, importer: Importer, work: Callable[[Truck], Awa
     except typer.Exit:
         importer.report.next_line = importer.next_line
         _print_report(invocation, importer.report)
-        note(f"Not all was done: run it again, or go on with --from-line {importer.next_line}.")
+        note(f"The import did not finish. Run it again, or go on with --from-line {importer.next_line}.")
         raise
 
 

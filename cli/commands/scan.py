@@ -214,7 +214,7 @@ def _finish(
         return
     if lacking := " ".join(f"--allow {each}" for each in doubts if each not in allowed):
         stale = " (the file that is there is an older one)" if os.path.lexists(file) else ""
-        problem = f"{file} was not written{stale}, because things in use may pass for unexplained"
+        problem = f"{file} was not written{stale}, because it could list things that are in use"
         fail(f"{problem}; remove the cause of each warning, or add {lacking}", Exit.PRECONDITION)
     _write_import_file(invocation, comparison, file)
 
@@ -228,7 +228,7 @@ def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
         yield f"Note: check that {name!r} of {origin} is the same thing as {target}"
     kinds = {each.kind for each in inventory.things.values()}
     if isinstance(comparison.store, Folder) and ThingClass.YOUNG in kinds and ThingClass.UNEXPLAINED not in kinds:
-        yield "Note: a file is also young after it was copied, moved or linked, or got another owner or mode"
+        yield "Note: a file also counts as young if it was recently copied, moved, linked, or given a new owner or mode"
     if not used:
         yield f"Note: without references, unexplained things may well be in use; {GIVE_REFERENCES}"
     if inventory.refused:

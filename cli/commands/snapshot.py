@@ -498,7 +498,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
         )
     wanted = RestoreRequest(source, _point(at), old_cluster_is_dead, incarnation)
     if incarnation is None and not is_storage(source):
-        note("If this cluster was restored since that copy was made, pass an --incarnation above any that it ever had.")
+        note("If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones.")
     invocation.confirm(
         f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
         " lacks are lost, and the old nodes are shut out for ever."
@@ -551,7 +551,9 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
     first = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set, " if has_tls else ""
-    serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
+    serve = (
+        f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # starts a cluster of one node"
+    )
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
     last = f"garbagetruck member add --help  # for each other node: {join}, then add it"
@@ -559,7 +561,7 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
         if f"--config {config.absolute()}" in UNIT.read_text():
             is_moved = Path(restored["data_dir"]).resolve() != settings.node.data_dir.resolve()
             move = f"first move {data_dir} to {quoted(str(settings.node.data_dir))}; " if is_moved else ""
-            serve = f"sudo systemctl enable --now {UNIT.stem}  # {move}it serves alone"
+            serve = f"sudo systemctl enable --now {UNIT.stem}  # {move}starts a cluster of one node"
             join = f"set incarnation = {restored['incarnation']} in cluster.toml, and run `send --join`"
             last = f"garbagetruck docs disaster-recovery  # for the other nodes: {join}"
     if restored["later_entries"]:

@@ -112,8 +112,8 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
                 note(f"{entry.path}: this is {which}; --until chooses an older one")
         code = _report(invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored")
         if found.missing:
-            note("What was purged cannot come back. If a floor of free space purged it early, the log names its path.")
-            note("Nor can what was deleted while the trash had no room; `garbagetruck cleanup history` shows that.")
+            note("Purged files cannot be restored. The log names those that were purged early to free space.")
+            note("Files that were deleted while the trash was full are lost, too; see `garbagetruck cleanup history`.")
         raise typer.Exit(code or (Exit.DONE if done else Exit.NOT_FOUND))
 
 
@@ -168,7 +168,7 @@ def _opened(root: str) -> Iterator[RootTrash]:
 def _find(trash: RootTrash, selection: Selection) -> Selected:
     found = find(trash, selection)
     for entry in found.pathless:
-        note(f"An entry has lost its path, so only a time or --all chooses it: {trash.location(entry)}")
+        note(f"The path of an entry is unknown, so choose it by a time or with --all: {trash.location(entry)}")
     return found
 
 

@@ -90,7 +90,7 @@ def worker(  # typer reads flags from parameters
     SIGTERM and Ctrl-C let the running cleanups end; a second signal stops them.
     """
     if not argv and (root is None or "--" in context.meta["typed"][1]):
-        raise typer.BadParameter("name a COMMAND behind --; or give only --root, to remove files below that folder")
+        raise typer.BadParameter("write a COMMAND after --, or give only --root to remove files below that folder")
     if root == "":
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
     if kill_after is not None and not argv:

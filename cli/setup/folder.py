@@ -109,7 +109,7 @@ class Folder:
     def require_roots(self, roots: Sequence[str]) -> None:
         if missing := [each for each in roots if each not in self._roots()]:
             remedy = f"add it to a handler in {self.path / CLUSTER}, and to `cleanups` in {self.path / GRANTS}"
-            raise UsageError(f"only the first run sets roots, and {missing[0]} is none yet; {remedy}", "--root")
+            raise UsageError(f"only the first `init` sets roots, and {missing[0]} is not one; {remedy}", "--root")
 
     def add_scratch(self, root: str) -> bool:
         """Returns whether it is new."""
@@ -288,7 +288,7 @@ class Folder:
             raise SetupError(f"{self.path / keys[0]} is not the key in {self.path / 'tls'}; delete it to get that one")
         unedited = {name: present[name] for name in outdated if _digest(present[name]) in self._digests.get(name, ())}
         for name in (each for each in outdated if each not in unedited):
-            self.warnings.append(f"{self.path / name} was edited, so it stays, and gets no later change; {_REMAKE}")
+            self.warnings.append(f"{self.path / name} was edited by hand, so `init` does not update it; {_REMAKE}")
         for name in ("", "tls", "secrets", *self.hosts):
             (self.path / name).mkdir(mode=0o700, parents=True, exist_ok=True)
         for name, content in self._sources.items():  # of two first runs, the second fails at its first file

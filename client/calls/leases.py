@@ -473,7 +473,7 @@ class HeldLeases:
             deadline.extend(sent_ns, message.remaining_ms)
         attached = Lease(Described(message), deadline, Lost(deadline, NO_HEARTBEAT))
         if message.state != lease_pb2.LEASE_STATE_ACTIVE:  # the first answer to a request that was repeated
-            attached.lost.set(f"it was over before it was answered ({attached.record.end_reason})")
+            attached.lost.set(f"it ended before the answer arrived ({attached.record.end_reason})")
         return self._add(attached, message)
 
     def _add(self, lease: Lease, message: lease_pb2.Lease) -> Lease:

@@ -199,7 +199,7 @@ class Portal:
         thread = self._submit([job])
         if not may_wait():
             job.give_up(undo, cancels=False)
-            raise OutcomeUnknown(f"{CANNOT_WAIT}, so it was only sent")
+            raise OutcomeUnknown(f"{CANNOT_WAIT}, so the call was sent, but its outcome is unknown")
         try:
             _wait_for(ended, thread)
         except BaseException:
@@ -224,7 +224,7 @@ class Portal:
             PROCESS.exits.discard(job)
             ended.release()
             if not job.task.cancelled() and (failure := job.task.exception()) is not None:
-                logger.warning("a block was left where nobody could wait, and that failed: %s", failure)
+                logger.warning("a block was ended in the background, and that failed: %s", failure)
 
         (ended := threading.Lock()).acquire()
         # With `GeneratorExit` itself, the exit would be sent on once more.

@@ -6,7 +6,7 @@ const os = require("node:os");
 
 const UPTIME_RESOLUTION_MS = 1000; // on the coarsest systems
 const CLOCK_CHECK_MS_MAX = 1000; // timers do not count suspend, so a wait reads the clocks at least this often
-const OVERDUE = "its time is over, and no renewal was acknowledged";
+const OVERDUE = "its TTL ran out before a renewal was acknowledged";
 
 function now() {
   return { monotonicMs: Number(process.hrtime.bigint()) / 1e6, uptimeMs: os.uptime() * 1000 };

@@ -98,7 +98,7 @@ class Heartbeat {
     this.#leases.set(key, { key, record, request, isBlock, releases: new Set() });
     this.#mayLackLeases ||= record.sessionId !== this.#record.id; // the answer is older than this session
     if (this.#resume && (this.#mayLackLeases || !this.#remainingMs)) await this.#renew().catch(() => {});
-    if (!this.#leases.has(key)) throw new GarbageTruckError("lost", "the lease ended before it was answered");
+    if (!this.#leases.has(key)) throw new GarbageTruckError("lost", "the lease ended before the answer arrived");
     return { record: this.#leases.get(key).record };
   }
 

@@ -27,7 +27,7 @@ const DESCRIPTORS_AT_ONCE = 100;
 const LOOK_ENTRIES_MAX = 100_000;
 const NOT_ALLOWED = ["EACCES", "EPERM"];
 const REFUSES_COPY = /^(INVALID_ARGUMENT|UNKNOWN_HANDLER|PERMISSION_DENIED|TARGET_OVERLAPS|EACCES|EPERM)$/;
-const AVOID_LINK = "copy what it needs, or make a link within the folder relative";
+const AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder";
 const NO_BUCKET = "works only between paths, because a bucket cannot rename; copy it to its key with your own client";
 
 let [latestSearch, nextSearch] = [Promise.resolve(), undefined]; // the calls that wait share the next one
@@ -36,7 +36,7 @@ const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${fi
 const taken = (file) => systemError("EEXIST", "exists, and a folder needs a free name; choose another", file);
 
 function otherMount(source, destination) {
-  const problem = `${destination} is on another mount than ${source}; only a file can be copied, into a root`;
+  const problem = `${destination} is on another mount than ${source}; only a file is copied, and only into a root`;
   return invalid("path", `${problem}. Make the temporary thing in a root on that mount, with \`dir\``);
 }
 

@@ -48,7 +48,7 @@ class State {
     if (key) thread.states.set(key, this);
     session?.leases.add(this);
     if (record.resource) thread.leases.add(record.id, this);
-    if (record.endReason) this.lose("it was over before it was answered");
+    if (record.endReason) this.lose("it ended before the answer arrived");
   }
 
   get remainingMs() {

@@ -257,7 +257,7 @@ async function remedyOf(choices, { endpoints, hasCredentials }) {
   const manual = "see `garbagetruck docs any-user`";
   const handlers = [...choices.matchAll(/worker (\S+) --root/g)].map((found) => found[1]);
   if (!handlers.length) {
-    return `run this program as that user, or ask the operator for a worker's root, which you lack: ${manual}`;
+    return `run this program as that user, or ask the operator to let you use a worker's root: ${manual}`;
   }
   const handler = handlers.includes("host") ? "host" : handlers[0];
   const missing = UNIT_FILES.filter((each) => !existsSync(each));

@@ -87,7 +87,7 @@ class Holdings:
         if tracked.asked.unkeep and self._state.lost.is_given_back:  # a refusal would say that the keep still stands
             raise OutcomeUnknown(
                 f"the session was closed during the acquire of {tracked.asked.resource!r}, which may be erased now; "
-                "if it shall stay, acquire it in another session and keep it"
+                "if you still need it, acquire it in another session and keep it"
             )
         self._require_session()
 

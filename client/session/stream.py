@@ -31,7 +31,7 @@ NO_ROOM_S = 300.0
 """The pause after a node had no room for the stream. Thousands of sessions may be waiting for that."""
 ALIKE_S, ALIKE_STREAMS_MAX = 0.5, 3
 """If so many streams in a row last equally long, something on the way limits their duration."""
-REFUSED = "it has no stream, so its things go after its TTL if this program is stopped or cut off"
+REFUSED = "it has no stream, so if this program is stopped or cut off for a TTL, its things are cleaned"
 CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession"
 
 logger = logger_of("session")

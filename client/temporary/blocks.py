@@ -68,18 +68,21 @@ TAKE_BACK_S = 1.0
 """How long the end of a block waits to take back a ticket that nobody got. Heartbeats go on trying."""
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
-USED_BEFORE = "was used before: its message came twice, each receiver needs its own hand_over, or an operator ended it"
+USED_BEFORE = (
+    "was used before. Either its message came twice, or an operator ended it, or two receivers share it; call hand_over"
+    " once for each receiver"
+)
 STAYS_OPEN = "stays open, because a call of its block has failed; if the job is done anyway, call end_ticket"
 STILL_OPEN = (
-    "is still open for writing, so a receiver may get only a part. To flush it, all objects of this process are "
-    "searched, which takes about 0.1 s for each million; close it before hand_over"
+    "is still open for writing, so a receiver may get only a part; close it before hand_over. Otherwise the client"
+    " has to search all Python objects to flush it, which takes about 0.1 s for each million"
 )
-AVOID_LINK = "copy what it needs, or make a link within the folder relative"
-NOT_THERE = "is gone, or was never written; between two blocks, only hand_over or keep protects a thing"
+AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder"
+NOT_THERE = "is gone, or was never written; a thing is deleted after its block, unless you call hand_over or keep"
 FORKED_IN_BLOCK = (
     "this process was forked within a block of temp_dir, temp_file, use or take_over, and cannot reach the cluster. "
-    'Start it with multiprocessing.get_context("spawn"), also for a pool, which may fork at its first job, and while '
-    "another thread is in a block. A forked child can only write below its parent's block, while that is open"
+    'Start it with multiprocessing.get_context("spawn"). Do so for a pool, too, which may fork at its first job or '
+    "while another thread is in a block. A forked child may only write into the folder of its parent's open block"
 )
 
 
@@ -174,7 +177,9 @@ class Temporary(ShortTracebacks, ABC):
 
     @override
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a Temporary ends with its block; pass on its hand_over(), or its path within the block")
+        raise TypeError(
+            "a Temporary cannot be passed on; pass its path while the block is open, or a hand_over() ticket"
+        )
 
     @override
     def __str__(self) -> str:
@@ -533,7 +538,7 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _enter(self, *, is_async: bool) -> None:
         if hasattr(self, "_leasing"):
-            raise RuntimeError("it serves one block; for another, make a new one, or write `garbagetruck.use(it)`")
+            raise RuntimeError("a Temporary can be entered only once; make a new one, or write `garbagetruck.use(it)`")
         self._leasing, self._is_async = self._borrow(self), is_async
         self._leasing.blocks.add(self)
         try:

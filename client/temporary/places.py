@@ -292,7 +292,7 @@ def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:
     """A command that starts a worker for this user's folders, and its root."""
     manual, handlers = "see `garbagetruck docs any-user`", re.findall(r"worker (\S+) --root", choices)
     if not handlers:
-        return f"run this program as that user, or ask the operator for a worker's root, which you lack: {manual}"
+        return f"run this program as that user, or ask the operator to let you use a worker's root: {manual}"
     missing = [each for each in UNIT_FILES if not os.path.lexists(each)]
     if has_credentials and not missing and "host" in handlers:
         root = next(filter(_is_for_any_user, (f"/var/scratch{each or ''}" for each in count())))

@@ -47,7 +47,7 @@ def is_on_same_mount(one: Path, other: Path) -> bool:
 
 
 def other_mount(source: Path, destination: Path) -> InvalidArgument:
-    problem = f"{destination} is on another mount than {source}; only a file can be copied, into a root"
+    problem = f"{destination} is on another mount than {source}; only a file is copied, and only into a root"
     return invalid("path", f"{problem}. Make the temporary thing in a root on that mount, with `dir`")
 
 

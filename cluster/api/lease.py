@@ -518,7 +518,7 @@ def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: O
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
             outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
         elif "target" in told and not sees(told.get("owner_namespace", ""), told.get("owner", "")):
-            message = f"the cleanup's target {told['target']!r} is, or overlaps, another resource's; choose another"
+            message = f"the cleanup's target {told['target']!r} overlaps that of another resource; choose another"
             outcome = replace(outcome, message=message, metadata=(("target", told["target"]),))
         raise errors.of_refusal(outcome)
     assert isinstance(outcome, LeaseGranted), outcome

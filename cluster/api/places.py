@@ -172,7 +172,7 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
             raise errors.handler_disabled(handler, call.node.cleanups.disabled().get(handler, "its root has no id yet"))
         if is_within:
             raise refusal(
-                call, f"this program sees another folder at {root.location} than the nodes; mount theirs there"
+                call, f"{root.location} is not the folder that the nodes see there; mount theirs at that path"
             )
     if place.root_id:
         raise refusal(call, f"{place.root} is a root of another cluster, or is no root any more")
@@ -357,5 +357,5 @@ def choices(call: Call, *, for_folders: bool = False, handler: str = "") -> str:
 def refusal(call: Call, problem: str, *, for_folders: bool = False) -> CallError:
     """An error about a place, which ends with the choices."""
     found = choices(call, for_folders=for_folders)
-    remedy = f"you may use: {found}" if found else "you may use no root for this; ask the operator for one"
+    remedy = f"you may use: {found}" if found else "there is no root that you may use; ask the operator for one"
     return errors.of_reason("INVALID_ARGUMENT", f"{problem}; {remedy}", field="place")

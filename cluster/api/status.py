@@ -75,7 +75,7 @@ def cluster_status(
 def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
     """Leave the counts to a grant for a part of the cluster, but no name or error that belongs to others."""
     cleanup = status.cleanup
-    status.warnings[:] = [] if status.healthy else ['the cluster needs attention; a grant on "*" sees why']
+    status.warnings[:] = [] if status.healthy else ['the cluster needs attention; only a grant on "*" can see why']
     status.critical_warnings[:] = status.warnings if status.critical_warnings else []
     status.warning_advice.clear()
     for names in cleanup.braked, cleanup.paused_namespaces:
@@ -168,8 +168,8 @@ def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
 def removal_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
     if nodes := sorted(each.node_id for each in heard if each.access is not None and each.access.authority_removed):
         yield (
-            f"an authority of clients was removed ({', '.join(nodes)}); what a client certificate leased, and does not"
-            f" renew now, gets the hold {REFUSED_HOLD}"
+            f"an authority of clients was removed ({', '.join(nodes)}); resources that were leased with a client"
+            f" certificate, and are no longer renewed, get the hold {REFUSED_HOLD}"
         )
 
 

@@ -58,7 +58,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     else:
         folder = _default(call, for_folders=for_folders)
     if machine.ownership(folder.child(ANY_NAME).completed(call).target).is_part:
-        problem = f"{folder.location} lies within a leased folder, so just write there, as to `work.path / name`"
+        problem = f"{folder.location} lies within a leased folder, and needs no block; use `work.path / name`"
         message = places.refusal(call, problem, for_folders=for_folders).message
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(
@@ -75,7 +75,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
 def _default(call: Call, *, for_folders: bool) -> Match:
     folder = next((each for each in places.usable(call) if each.root.is_default), None)
     if folder is None:
-        problem = "neither `dir` nor GARBAGETRUCK_DIR is given, and you have no default_root"
+        problem = "neither `dir` nor GARBAGETRUCK_DIR is given, and no handler that you may use has a default_root"
         raise places.refusal(call, problem, for_folders=for_folders)
     return _choose(call, folder.place(), for_folders=for_folders)
 
@@ -89,9 +89,9 @@ def _choose(call: Call, place: temporary_pb2.Place, *, for_folders: bool) -> Mat
     if not found:
         problem = "lies in no root that GarbageTruck cleans"
     elif place.host and not place.handler:
-        problem = "lies in the root of a worker that is no `garbagetruck worker --root`, or has not connected yet"
+        problem = "lies in a worker's root, but no `garbagetruck worker --root` has connected for it yet"
     elif not able:
-        problem = f"lies in a root without folders: the handler {found[0].handler!r} lacks `directories = true`"
+        problem = f"lies in a root that allows only files: the handler {found[0].handler!r} lacks `directories = true`"
     elif not allowed:
         problem = f'is not among the `cleanups` of grant "{call.rights.grant.name}"'
         call.rights.refuse(places.refusal(call, f"{found[0].location} {problem}", for_folders=for_folders).message)
@@ -170,7 +170,7 @@ def _doubt(call: Call, thing: _Thing) -> str:
         if thing.cleanup is not None:
             return "the cluster was restored, and may have lost the lease of its maker"
     if thing.cleanup is None and places.is_in_bucket(place) and DRAWN_NAME.search(place.path):
-        return "it is named as a temporary thing, and lies in no root of this cluster, so another one may clean it"
+        return "it has a temporary name, but lies in no root of this cluster, so another cluster may clean it"
     return _hidden_root(call, place)
 
 
@@ -253,7 +253,7 @@ async def _unknown_ticket(call: Call, place: temporary_pb2.Place) -> CallError:
     was_restored = call.node.machine.was_restored_recently
     if thing.cleanup is None and not was_restored:  # two clusters with one id accept each other's checksums
         problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
-        return errors.invalid("ticket", f"{problem}; connect as its sender does")
+        return errors.invalid("ticket", f"{problem}; use the sender's cluster and namespace")
     if not was_restored or not await _may_lack_ticket(call, thing):
         return errors.of_reason("GONE", "the cluster does not know this ticket: it has ended, or its thing is gone")
     message = (
@@ -334,7 +334,7 @@ def _usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _Thing:
     if found.is_going:
         raise _gone(thing.place, "is gone, or is being cleaned")
     if found.contains_owned and not found.is_kept:
-        why = f"{location} has no owner, but contains temporary things that have their own; use each of those"
+        why = f"{location} is not temporary, but contains temporary things; call `use` on each of those"
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, why, "place"))
     return thing
 
@@ -436,11 +436,11 @@ def explained(refusal: Outcome, location: str) -> Outcome:
             "has a lease with a cleanup, which would delete it; keep that resource, or choose a name that nobody leases"
         )
     elif refusal.reason is Reason.TARGET_OVERLAPS and "within" in dict(refusal.metadata):
-        why = "contains things whose leases would delete them; choose another name"
+        why = "contains things that are deleted when their leases end; choose another name"
     elif refusal.reason is Reason.TARGET_OVERLAPS:
-        why = "lies within a leased folder, and would go with it; keep that folder, or choose a name outside of it"
+        why = "lies within a leased folder, and would be deleted with it; keep that folder, or choose a name outside"
     elif refusal.reason is Reason.RESOURCE_BEING_CLEANED:
-        why = "is being cleaned, or a cleanup may still arrive there; try again later, or choose another name"
+        why = "is being cleaned, or an earlier deletion may still arrive; try again later, or choose another name"
     else:
         return refusal
     return Refused(refusal.reason, f"{location} {why}", "place", refusal.retry_after_ms)

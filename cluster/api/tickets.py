@@ -47,7 +47,7 @@ def place_of(call: Call, text: str) -> temporary_pb2.Place:
     """Raises `CallError`. A ticket that is damaged or misdirected is not called gone: its message would be dropped."""
     remedy = f"pass on exactly its text, which begins with {TICKET_PREFIX}"
     if not TICKET_FORM.fullmatch(text):
-        raise errors.invalid("ticket", f"is no ticket, or has quotes or other text around it; {remedy}")
+        raise errors.invalid("ticket", f"is not a ticket, or has quotes or other text around it; {remedy}")
     try:
         body = base64.urlsafe_b64decode(f"{text.removeprefix(TICKET_PREFIX)}==")[CHECKSUM_BYTES:]
         fields = msgspec.structs.asdict(msgspec.msgpack.decode(body, type=Ticket))
@@ -56,7 +56,7 @@ def place_of(call: Call, text: str) -> temporary_pb2.Place:
     secret = fields.pop("secret")
     if write(call, secret, place := temporary_pb2.Place(**fields)) != text:
         problem = f"was changed, or was made in another cluster or in another namespace than {call.namespace!r}"
-        raise errors.invalid("ticket", f"{problem}; pass it on as it is, and connect as its sender does")
+        raise errors.invalid("ticket", f"{problem}; pass it on unchanged, and use the sender's cluster and namespace")
     return place
 
 

@@ -429,7 +429,7 @@ def summary_of(told: Story, view: ReadView) -> str:
     if record is None and told.events and (until_ms := told.events[-1].trash_until_ms):
         summary += f"; what was removed: {_in_trash(until_ms)}"
     if left_ms > 0 and not isinstance(record, Resource):
-        summary += f"; nobody may use the name for {_span(left_ms)} more: an attempt to clean it may still arrive"
+        summary += f"; the name is blocked for {_span(left_ms)} more, because a late deletion may still arrive"
     return summary
 
 
@@ -447,19 +447,19 @@ def _summary_of_end(told: Story, view: ReadView) -> str:
             earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
             return f"all its cleanups were done {when}: first {earlier}; then {ending_of(cleaned)}"
         if cleaned.outcome is CleanupOutcome.ALREADY_GONE and cleaned.attempts == 1 and DRAWN_NAME.search(cleaned.name):
-            return f"already gone, as is normal after keep_as or a rename: {cleaned.cleanup.target}; looked for {when}"
+            return f"already gone, as is normal after keep_as or a rename: {cleaned.cleanup.target}; checked {when}"
         return {
             CleanupOutcome.DELETED: f"{ending_of(cleaned)}{'; moved there' if cleaned.trash else ''} {when}",
-            CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; looked for {when}",
+            CleanupOutcome.ALREADY_GONE: f"{ending_of(cleaned)}; checked {when}",
         }.get(cleaned.outcome, f"cleaned {when}")
     if told.kept_ms is not None or (last and KEPT in last.outcomes):
         return _summary_of_keep(told, last, view)
     if last is None:
-        return "off the books, and nothing more is remembered of it"
+        return "no longer tracked, and nothing more is remembered of it"
     ago = _since(last.at_ms, view)
     if last.type is EventType.CLEANUP_DONE:  # the record of it was forgotten before the event
         return f"{last.outcome.replace('_', ' ') or 'cleaned'} {ago} ago{_cause(told, 'because')} ({last.detail})"
-    return f"off the books since {ago} ago ({last.detail}): nobody will clean it"
+    return f"no longer tracked for {ago} ({last.detail}), so nobody will clean it"
 
 
 def _summary_of_keep(told: Story, last: Event | None, view: ReadView) -> str:
@@ -537,7 +537,7 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
     if resource.interrupted is not None:
         done = counted(resource.interrupted.step, "cleanup")
-        since += f", with {done} done before a restore; the first is asked again"
+        since += f", with {done} done before a restore; the first one runs again"
     progress = progress_of(resource, told.answer, clock_ms)
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
         before = f"; before that: {progress}" if progress else ""

@@ -109,7 +109,7 @@ def test_i14_file_is_copied_from_another_mount_into_a_root(mounted, node, admin,
             file.keep_as(folder / "result")
             assert (file.path.read_text(), contents(node.flat)) == ("new", [file.path])
             with app.temp_dir(folder) as work:
-                refuses("^INVALID_ARGUMENT .*only a file can be copied", work.keep_as, node.flat / "site")
+                refuses("^INVALID_ARGUMENT .*only a file is copied", work.keep_as, node.flat / "site")
                 used.keep_as(node.flat / "copy")
         goes(file.path, work.path)
         until(lambda: not [each for each in admin.resources.list() if "/.gt0" in each.name])

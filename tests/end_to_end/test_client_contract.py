@@ -299,7 +299,7 @@ async def test_i1_session_survives_blocking_not_close(client, closed):
     await client("acquire", "a")
     await client("acquire", "lone", ttlMs=1_000)
     assert not (await client("block", 5_000))["lost"]
-    assert "no renewal was acknowledged" in await client("loss", "lone")
+    assert "before a renewal was acknowledged" in await client("loss", "lone")
     closed.operator.sessions.close(session["id"])
     assert "its session is lost" in await client("loss", "a")
 
@@ -319,7 +319,7 @@ async def test_i12_refused_heartbeat_retries_until_ttl(driver, closed, tmp_path)
     file.write_text(TOKEN)
     await until_heartbeat(driver)
     file.write_text(new_token())
-    assert "no renewal was acknowledged" in await driver("loss", "session")
+    assert "before a renewal was acknowledged" in await driver("loss", "session")
 
 
 @pytest.mark.long
@@ -462,7 +462,7 @@ async def test_i15_outage_protects_only_open_block(client, closed):
     await client("acquire", dropped, cleanup=file_cleanup(closed, dropped))
     os.kill(closed.pid, signal.SIGSTOP)
     try:
-        assert "no renewal was acknowledged" in await client("loss", running)
+        assert "before a renewal was acknowledged" in await client("loss", running)
     finally:
         os.kill(closed.pid, signal.SIGCONT)
     back_ms = closed.operator.status().clock_ms

@@ -104,7 +104,7 @@ def test_i14_keep_in_a_finalizer_is_sent_before_the_release(truck, resume):
             try:
                 yield lease
             finally:
-                with pytest.raises(OutcomeUnknown, match="only sent") as raised:
+                with pytest.raises(OutcomeUnknown, match="the call was sent") as raised:
                     session.release(lease, keep_resource=True)
                 errors.append(raised.value)
 

@@ -117,7 +117,7 @@ async def test_restore_after_majority_loss_loses_nothing(
     assert "served by another process" in told
     await cluster.drain(LEFT)
     _, told = run(way, exits=2)
-    assert "add --yes if that is meant" in told
+    assert "add --yes to confirm" in told
     report = run.json(f"{way} --yes")
     assert (report["incarnation"], report["node_id"], report["source"]["node_id"]) == (2, "n1", LEFT)
     assert (report["leases"], report["sessions"], report["resources"]) == (12, 1, 13)

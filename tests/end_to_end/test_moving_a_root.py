@@ -188,7 +188,10 @@ def test_i13_whoever_sees_the_old_copy_refuses_it(tmp_path, volume):
             return " ".join(line.json("status", exits=None)["warnings"])
 
         until(lambda: "old copy" in refusals() and all(each in refusals() for each in cluster.nodes))
-        with pytest.raises(garbagetruck.InvalidArgument, match="sees another folder"), truck.temp_file(old):
+        with (
+            pytest.raises(garbagetruck.InvalidArgument, match="is not the folder that the nodes see"),
+            truck.temp_file(old),
+        ):
             pass
         assert [(each / thing.path.name).exists() for each in (old, new)] == [True, True]
         mounts.bind(new, old)

@@ -42,7 +42,7 @@ class Offer(NamedTuple):
 
 OFFERS = {
     "retry": Offer("Retry", "Tries the deletion again, with a full set of attempts.", is_dangerous=False),
-    "keep-for": Offer("Keep for", "Puts the deletion off for this long; the grace follows.", is_dangerous=False),
+    "keep-for": Offer("Keep for", "Postpones the deletion by this time plus the grace.", is_dangerous=False),
     "hold": Offer("Hold", "Forbids the deletion until somebody removes the hold.", is_dangerous=False),
     "now": Offer("Clean up now", "Skips the grace and the trash, so the deletion cannot be undone."),
     "finish": Offer("Finish by hand", "Records that you have deleted the target yourself; nobody checks that."),
@@ -99,7 +99,7 @@ async def pause(visit: Visit) -> Plan:
     waiting, claimed = (sum(sizes(namespaces, *each).values()) for each in (("orphaned", "due"), ("claimed",)))
     effects = (
         f"No cleanup begins in {where} until somebody resumes. This holds back {counted(waiting, 'cleanup')} now.",
-        f"Claimed cleanups ({claimed:,}) go on to their end. Leases are taken, renewed and expire as usual.",
+        f"Cleanups that have begun ({claimed:,}) still finish. Leases are taken, renewed and expire as usual.",
     )
     run = _one_call(visit, f"Cleanups are paused in {where}", "CleanupService.Pause", **fields)
     return Plan(
@@ -214,7 +214,7 @@ def _targets(resource: Any) -> str:
 
 async def hold(visit: Visit) -> Plan:
     found, fields, back, _ = await _resource(visit)
-    effects = OFFERS["hold"].effect, "It has no end, and counts whatever becomes of the leases."
+    effects = OFFERS["hold"].effect, "The hold never expires, whatever happens to the leases."
     run = _one_call(visit, "The hold is placed", "ResourceService.Hold", reason=visit.get("reason"), **fields)
     return Plan("Hold", effects, run, back, subject=found.name)
 
@@ -232,7 +232,7 @@ async def keep_for(visit: Visit) -> Plan:
         return Result("It is held without an end", ["The leader is too old for holds that end. Remove it by hand."])
 
     effects = (
-        f"Puts the deletion off {until}; the grace of {format_remaining(found.grace_ms)} follows.",
+        f"Puts the deletion off {until}. Then the grace of {format_remaining(found.grace_ms)} begins.",
         "This places a hold that ends by itself. A lease or another hold that lasts longer still protects it.",
     )
     return Plan(f"Keep for {visit.get('duration').strip()}", effects, run, back, subject=found.name)
@@ -312,13 +312,13 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
     "resume": resume,
     "release-brake": partial(resume, release_brake=True),
     "close-breaker": close_breaker,
-    "retry": partial(settle, cleanup_pb2.VERDICT_RETRY, "Mend the cause of the error first, or it will fail again."),
+    "retry": partial(settle, cleanup_pb2.VERDICT_RETRY, "Fix the cause of the error first, or it will fail again."),
     "finish": partial(settle, cleanup_pb2.VERDICT_DONE, "Where there are further steps, the next one runs."),
     "give-up": partial(settle, cleanup_pb2.VERDICT_ABANDONED, "Earlier attempts may have deleted a part."),
     "now": partial(
         settle,
         cleanup_pb2.VERDICT_NOW,
-        "Keeps, holds, pauses, brakes and breakers still count, and a dead letter still needs a retry.",
+        "Keeps, holds, pauses, brakes and breakers still apply, and a dead letter still needs a retry.",
     ),
     "keep-for": keep_for,
     "hold": hold,

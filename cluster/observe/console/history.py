@@ -72,7 +72,7 @@ class Ended:
         elif self.is_latest_first:
             yield "These are only the latest deletions. A search, or a period, finds earlier ones."
         elif answer.record_since_wall_ms:
-            yield f"The record reaches back to {moment(answer.record_since_wall_ms + 999)}. It says nothing of before."
+            yield f"The record reaches back to {moment(answer.record_since_wall_ms + 999)}, and no further."
         else:
             yield "The record reaches back to an unknown time." if answer.record_since_ms else "The record is empty."
 
@@ -147,7 +147,7 @@ async def ended(
             return found
         failure = NOT_RECORDING
     except TimeoutError:
-        failure = "The history took too long for this page, and the page History waits longer"
+        failure = "The history took too long to load here; try the page History, which waits longer"
     except CallError as error:
         if error.answer.reason not in STORAGE_FAILURES:
             raise

@@ -26,7 +26,7 @@ LATELY_MS = HOUR_MS
 """How far back the first page looks for a grant that sees a part. The storage reads all rows to find that part."""
 WITHIN_DEFAULT = "7d"
 
-BRAKED = "What they used is safe for now. If they are cut off, mend their network. Release it only if they are gone."
+BRAKED = "The silent holders' things are safe for now. Repair their network, or release the brake if they are gone."
 NOTICES = {
     Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKED),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKED),
@@ -34,14 +34,14 @@ NOTICES = {
         "Holders have gone silent",
         "What they use is safe for now. They may be stopped or cut off. End the wait only if they are dead.",
     ),
-    Wait.RESTORED: ("The cluster was restored", "What waits is safe. Let your programs lease again what they use."),
+    Wait.RESTORED: ("The cluster was restored", "Cleanups wait, so that your programs can lease their things again."),
     Wait.PAUSED: (
         "Cleanups are paused",
         "No cleanup begins there until somebody resumes. A trash can still be purged.",
     ),
     Wait.BREAKER: (
         "A handler keeps failing",
-        "Its targets stay. Mend the cause, and the cleanups go on by themselves.",
+        "Its targets stay. Fix the cause, and the cleanups go on by themselves.",
     ),
     Wait.NO_WORKER: ("Cleanups wait for a worker", "Their targets stay in place. Start a worker for this handler."),
     Wait.HOLDER_REFUSED: (

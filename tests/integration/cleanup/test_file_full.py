@@ -118,7 +118,7 @@ async def test_a_thing_that_passes_by_the_trash_is_logged_and_counted(tmp_path, 
             await eventually(lambda: lines)
         assert [each.purged_early for each in leader.list_space()] == [1]
     assert [(each["event"], each["path"]) for each in lines] == [("trash_bypassed", "42")]
-    assert "the trash had no room" in trash_command(tmp_path, "restore", "42", exits=4)[1]
+    assert "the trash was full" in trash_command(tmp_path, "restore", "42", exits=4)[1]
 
 
 @pytest.mark.parametrize("fault", ["replaced", "overtaken", "deposed"])

@@ -204,7 +204,7 @@ async def test_i1_a_floor_out_of_reach_takes_only_the_trash(tmp_path, disk):
     write(tmp_path, "in-use", "x" * UNIT)
     assert disk.turns(keeping_free(20)) == []
     assert sorted(each.name for each in tmp_path.glob("[!.]*")) == ["in-use", "restored"]
-    assert "purged it early" in trash_command(tmp_path, "restore", "old", exits=4)[1]
+    assert "purged early" in trash_command(tmp_path, "restore", "old", exits=4)[1]
 
 
 async def test_a_floor_larger_than_the_disk_only_saves_it_from_filling(disk):

@@ -61,8 +61,8 @@ def test_i16_root_that_is_replaced_is_refused(node):
     node.flat.rename(away := node.flat.with_name("away"))
     try:
         node.flat.mkdir()
-        refused(temp_file(node.flat), InvalidArgument, "another folder")
-        refused(use(node.flat / "x"), InvalidArgument, "another folder")
+        refused(temp_file(node.flat), InvalidArgument, "not the folder that the nodes see")
+        refused(use(node.flat / "x"), InvalidArgument, "not the folder that the nodes see")
     finally:
         node.flat.rmdir()
         away.rename(node.flat)
@@ -243,7 +243,7 @@ def test_child_connects_only_outside_of_blocks():
     """
     first, outside, within, parent, later = printed_by(source).splitlines()
     assert [first, outside, parent, later] == ["True"] * 4
-    assert "below its parent's block" in within
+    assert "its parent's open block" in within
 
 
 @pytest.mark.long

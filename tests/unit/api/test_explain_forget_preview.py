@@ -67,7 +67,7 @@ async def test_forgetting_leased_resource_needs_force(api: Stand) -> None:
     assert told.code is NOT_FOUND
     explained = await api.resources.Explain(resource_pb2.ExplainRequest(resource="r"))
     assert not explained.HasField("resource")
-    assert explained.summary.startswith("off the books since 0s ago (by an operator: by hand)")
+    assert explained.summary.startswith("no longer tracked for 0s (by an operator: by hand)")
 
 
 async def test_preview_lists_due_and_blocked_cleanups(api: Stand) -> None:
@@ -128,7 +128,7 @@ async def test_embargoed_name_is_refused_with_delay(api: Stand) -> None:
     assert told.retry.retry_delay.ToMilliseconds() == 61_000
     explained = await api.resources.Explain(resource_pb2.ExplainRequest(resource="uploads/42"))
     assert explained.embargo_until_ms == api.gateway.clock_ms + 61_000
-    assert explained.summary.endswith("nobody may use the name for 1m1s more: an attempt to clean it may still arrive")
+    assert explained.summary.endswith("the name is blocked for 1m1s more, because a late deletion may still arrive")
 
 
 async def test_operator_sets_story_retention(api: Stand) -> None:

@@ -49,7 +49,7 @@ async def test_i11_interrupted_settle_fails_then_resumes(
         assert broken.exit_code in {3, 7}, broken.output
         reported = json.loads(broken.stdout)
         assert (reported["chosen"], reported["settled"], reported["refused"]) == (5, 2, 0)
-        assert "Not all was done: run it again" in broken.stderr
+        assert "did not finish. Run it again" in broken.stderr
         monkeypatch.setattr(api.gateway, "submit", submit)
         api.gateway.failure = None
         again = await retry_all(api)

@@ -43,7 +43,7 @@ async def test_i9_resume_says_what_waits_and_status_how_to_end_that(restored):
 
 @pytest.mark.parametrize("flag", ["-A", "--release-brake"])
 async def test_end_of_wait_goes_alone(restored, flag):
-    assert "goes with one namespace" in await output_of(restored, f"cleanup resume --end-wait --yes {flag}", 2)
+    assert "cannot be combined with -A" in await output_of(restored, f"cleanup resume --end-wait --yes {flag}", 2)
 
 
 async def test_status_tells_how_to_keep_what_was_meant_to_stay(restored, monkeypatch):

@@ -56,7 +56,7 @@ async def test_namespace_set_says_what_a_grace_changes(api):
     assert (await output_of(api, "namespace get -o wide")).split()[-1] == "10s"
 
     said = await output_of(api, "namespace set --grace-min 2h")
-    assert ("unsets its scratch grace" in said, "orphan" in said) == (True, False)
+    assert ("unsets the scratch grace" in said, "orphan" in said) == (True, False)
     assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] is None
     await output_of(api, said.split("`")[1].removeprefix("garbagetruck "))
     assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] == 10_000

@@ -159,8 +159,8 @@ async def test_a_program_that_has_vanished_fails_untouched(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "reported"),
     [
-        ([], "name a COMMAND behind --"),
-        (["--root", ".", "--"], "name a COMMAND behind --"),
+        ([], "write a COMMAND after --"),
+        (["--root", ".", "--"], "write a COMMAND after --"),
         (["--root", ""], "is empty"),
         (["--", "./missing"], "'./missing' does not exist"),
         (["--", "./plain"], "chmod +x"),

@@ -148,7 +148,7 @@ async def test_i1_locally_expired_session_stays_lost(cluster: Cluster, truck: Tr
             await lease.lost
             assert not session.remaining
 
-    with pytest.raises(SessionLost, match="its time is over"):
+    with pytest.raises(SessionLost, match="its TTL ran out"):
         await hold()
     assert len(cluster.acquired) == 1
 
@@ -241,7 +241,7 @@ async def test_i1_ttl_restarts_only_after_all_reregister(
             clock.advance(TTL_S - BEAT_S)
             await lease.lost
 
-    with pytest.raises(SessionLost, match="its time is over"):
+    with pytest.raises(SessionLost, match="its TTL ran out"):
         await hold()
 
 
@@ -316,6 +316,6 @@ async def test_i1_node_of_earlier_incarnation_is_ignored(three: list[Node], cloc
             await lease.lost
 
     async with truck_of(three[:2], clock) as truck:
-        with pytest.raises(SessionLost, match="its time is over"):
+        with pytest.raises(SessionLost, match="its TTL ran out"):
             await hold(truck)
     assert len(new.acquired) == 1

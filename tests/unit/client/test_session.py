@@ -153,7 +153,7 @@ async def test_i1_session_is_lost_at_local_deadline(node: Node) -> None:
             assert session.remaining == 0.0
 
     async with truck_to(node) as truck, asyncio.timeout(10.0):
-        with pytest.raises(SessionLost, match="its time is over"):
+        with pytest.raises(SessionLost, match="its TTL ran out"):
             await hold(truck)
 
 

@@ -18,7 +18,7 @@ async def test_i15_lost_lease_protects_until_block_ends(scene):
     await scene.live(session, 7)
     assert (scene.leased(), lease.remaining) == (["a"], 0)
     done.set()
-    with pytest.raises(LeaseLost, match="its time is over"):
+    with pytest.raises(LeaseLost, match="its TTL ran out"):
         await block
     assert scene.due(GRACE_S + 1) == ["a"]
     with pytest.raises(SessionLost):

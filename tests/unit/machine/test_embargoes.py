@@ -95,7 +95,7 @@ def test_story_explains_embargo_after_records_expire(log: MachineDriver) -> None
     told = log.machine.story("default", "r", log.at_ms)
     assert told is not None
     assert (told.record, told.events, told.embargo_until_ms) == (None, (), made.deadline_ms + 3_600_001)
-    assert "nobody may use the name for" in summary_of(told, ReadView(log.machine, log.at_ms, 0, 0))
+    assert "the name is blocked for" in summary_of(told, ReadView(log.machine, log.at_ms, 0, 0))
 
 
 def test_sibling_target_is_not_embargoed(log: MachineDriver) -> None:
