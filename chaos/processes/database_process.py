@@ -36,9 +36,10 @@ def main() -> int:
                 )
                 server.start()
             except EmbeddedPostgresError as error:
-                _answer({"failed": str(error)})
+                print(json.dumps({"failed": str(error)}), flush=True)
                 return 1
-            _answer({"folder": str(folder), "dsn": server.dsn, "password_file": str(server.password_file)})
+            told = {"folder": str(folder), "dsn": server.dsn, "password_file": str(server.password_file)}
+            print(json.dumps(told), flush=True)
     finally:
         SmallDisk(folder).relieve()
         if server is not None:
@@ -54,11 +55,6 @@ def resume(pid: int | None) -> None:
     for each in () if pid is None else (pid, *proc.children(pid)):
         with suppress(ProcessLookupError):
             os.kill(each, signal.SIGCONT)
-
-
-def _answer(fields: dict[str, str]) -> None:
-    sys.stdout.write(json.dumps(fields) + "\n")
-    sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """The proxy process that carries all traffic between nodes: `python -m garbagetruck.chaos.processes.proxy_process RUN`.
 
 Input and output are lines of JSON. The first line says where each node listens, and is answered with the proxies'
-addresses. Each further line is an order, and is answered with the counters. The process exits when its input ends, so
-it never outlives its run. `RUN` only labels it in process lists.
+addresses. Each further line calls a method of `NodeProxies`, and is answered with the counters. The process exits when
+its input ends, so it never outlives its run. `RUN` only labels it in process lists.
 
 It is a separate process because a busy driver would otherwise cut the nodes off from each other.
 """
@@ -10,7 +10,6 @@ It is a separate process because a busy driver would otherwise cut the nodes off
 import asyncio
 import json
 import sys
-from collections.abc import Callable
 
 import uvloop
 
@@ -25,22 +24,14 @@ async def carry() -> None:
         return
     wires = NodeProxies({(node, ConnectionKind(kind)): address for node, kind, address in json.loads(listening)})
     await wires.open()
-    _answer([[*pair, kind, wires.address(*pair, kind)] for pair in wires.pairs for kind in ConnectionKind])
-    orders: dict[str, Callable[..., int | None]] = {
-        "block": wires.block,
-        "unblock": wires.unblock,
-        "slow": wires.slow,
-        "cut": wires.cut,
-    }
+    addresses = [[*pair, kind, wires.address(*pair, kind)] for pair in wires.pairs for kind in ConnectionKind]
+    print(json.dumps(addresses), flush=True)
     async for line in reader:
         order, *arguments = json.loads(line)
-        cut = orders[order](*arguments) or 0
-        _answer({"cut": cut, "held_bytes": wires.held_bytes, "delayed_bytes": wires.delayed_bytes})
-
-
-def _answer(answer: object) -> None:
-    sys.stdout.write(json.dumps(answer) + "\n")
-    sys.stdout.flush()
+        cut = getattr(wires, order)(*arguments) or 0
+        print(
+            json.dumps({"cut": cut, "held_bytes": wires.held_bytes, "delayed_bytes": wires.delayed_bytes}), flush=True
+        )
 
 
 if __name__ == "__main__":

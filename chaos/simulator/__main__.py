@@ -11,7 +11,7 @@ import sys
 import time
 from pathlib import Path
 
-from garbagetruck.chaos.simulator.result import Result, RunOutcome
+from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
 
 EXIT_PASSED, EXIT_VIOLATED, EXIT_UNDECIDED = 0, 1, 3
@@ -32,28 +32,21 @@ def main(arguments: list[str] | None = None) -> int:
         started_s = time.monotonic()
         result = WORLDS[options.world](seed, tuple(filter(None, options.faults.split(","))))
         counts[result.verdict] += 1
-        _print(f"seed {seed} {result.verdict.value} in {time.monotonic() - started_s:.1f} s: {result.summary}")
+        print(
+            f"seed {seed} {result.verdict.value} in {time.monotonic() - started_s:.1f} s: {result.summary}", flush=True
+        )
         if options.history is not None:
             options.history.write_text("\n".join(result.history) + "\n")
         if result.verdict is RunOutcome.VIOLATED:
-            _print_violation(result, options.world, options.faults)
+            for violation in result.violations:
+                print(f"  {violation}")
+            print(f"  repeat it: {repeat_command(options.world, seed, options.faults)}", flush=True)
             if not options.keep_going:
                 break
-    _print(", ".join(f"{count} {verdict.value}" for verdict, count in counts.items()))
+    print(", ".join(f"{count} {verdict.value}" for verdict, count in counts.items()))
     if counts[RunOutcome.VIOLATED]:
         return EXIT_VIOLATED
     return EXIT_UNDECIDED if counts[RunOutcome.UNDECIDED] else EXIT_PASSED
-
-
-def _print_violation(result: Result, world: str, faults: str) -> None:
-    for violation in result.violations:
-        _print(f"  {violation}")
-    _print(f"  repeat it: {repeat_command(world, result.seed, faults)}")
-
-
-def _print(line: str) -> None:
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -147,8 +147,7 @@ async def _serve(count: int, ttl_s: float, endpoints: str, files: dict[str, str]
             elif line == "acquire\n":
                 taken = await asyncio.gather(*(each.acquire(each.holder) for each in sessions), return_exceptions=True)
                 answer = sum(isinstance(each, BaseException) for each in taken)
-            sys.stdout.write(json.dumps(answer) + "\n")
-            sys.stdout.flush()
+            print(json.dumps(answer), flush=True)
         os._exit(0)  # the parent was killed, so there is no cluster at which to close the sessions
 
 
