@@ -10,6 +10,7 @@ from garbagetruck.chaos.faults.processes import Drain
 from garbagetruck.chaos.processes import operating
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.cluster.node.lifecycle import EXIT_REMOVED
+from garbagetruck.v1.cluster_pb2 import MEMBER_ROLE_VOTER
 
 
 class AddNode(Fault):
@@ -24,8 +25,11 @@ class AddNode(Fault):
         await operating.add_member(cluster, self._node_id)
         cluster.introduce(self._node_id)
         await cluster.start(self._node_id, "--join")
-        if disk_id := (await operating.until_voting(cluster, self._node_id)).disk_id:
-            self.proof = f"{self._node_id} votes, with disk {disk_id}"
+        voter = await operating.until_member(
+            cluster, self._node_id, "has no vote", lambda it: it.role == MEMBER_ROLE_VOTER
+        )
+        if voter.disk_id:
+            self.proof = f"{self._node_id} votes, with disk {voter.disk_id}"
         cluster.admit(self._node_id)
 
 
@@ -82,7 +86,8 @@ class Upgrade(Drain):
     async def heal(self, cluster: Cluster) -> None:
         cluster.nodes[self._node_id].feature_level = self._level
         await super().heal(cluster)
-        await operating.until_level(cluster, self._node_id, self._level)
+        otherwise = f"does not tell of level {self._level}"
+        await operating.until_member(cluster, self._node_id, otherwise, lambda it: it.feature_level == self._level)
         if self.proof:
             self.proof += f"; now it tells of level {self._level}"
 

@@ -6,7 +6,7 @@ The old cluster is not touched. `heal` stops only the new incarnation.
 from typing_extensions import override
 
 from garbagetruck.chaos.faults.databases import DatabaseFault
-from garbagetruck.chaos.processes.cluster import Cluster
+from garbagetruck.chaos.processes.cluster import Cluster, status_at
 from garbagetruck.chaos.processes.database import Database
 from garbagetruck.chaos.processes.restored_node import RestoredCluster
 
@@ -30,7 +30,7 @@ class RestoredElsewhere(DatabaseFault):
     async def cure(self, database: Database, cluster: Cluster) -> None:
         if self.elsewhere is None or not self.elsewhere.report:
             return  # it did not come to that
-        restored = await self.elsewhere.status()
+        restored = await status_at(self.elsewhere.stubs)
         await self.elsewhere.close()
         old = await cluster.status(await cluster.leader())
         reason = old.cleanup.pause_reason if old is not None else ""

@@ -10,7 +10,7 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -50,6 +50,24 @@ LOG_LINES = 3
 
 class ClusterFailed(Exception):
     """The cluster did not come up, or a node did not exit. The message quotes the log."""
+
+
+@contextlib.asynccontextmanager
+async def in_time(otherwise: str, timeout_s: float) -> AsyncIterator[None]:
+    """A timeout that raises `ClusterFailed`."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError as error:
+        raise ClusterFailed(f"{otherwise} within {timeout_s:g} s") from error
+
+
+async def status_at(stubs: Stubs, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
+    """The cluster as one node sees it; None when it does not answer."""
+    try:
+        return (await stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=timeout_s)).status
+    except grpc.aio.AioRpcError:
+        return None
 
 
 @dataclass(slots=True)
@@ -115,10 +133,8 @@ class Node:
     async def ended(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
         """Wait for the process, and return its exit code (negative for a signal). Raises `ClusterFailed`."""
         assert self.process is not None, "never started"
-        try:
-            code = await asyncio.wait_for(self.process.wait(), timeout_s)
-        except TimeoutError as error:
-            raise ClusterFailed(f"{self.id} has not ended within {timeout_s:g} s") from error
+        async with in_time(f"{self.id} has not ended", timeout_s):
+            code = await self.process.wait()
         self.seen_off = self.process
         return code
 
@@ -317,14 +333,7 @@ class Cluster:
     # -- status --------------------------------------------------------------------------------------------------------
 
     async def status(self, node_id: str, timeout_s: float = STATUS_TIMEOUT_S) -> cluster_pb2.ClusterStatus | None:
-        """The cluster as one node sees it; None when it does not answer."""
-        try:
-            answer = await self.nodes[node_id].stubs.cluster.GetStatus(
-                cluster_pb2.GetStatusRequest(), timeout=timeout_s
-            )
-        except grpc.aio.AioRpcError:
-            return None
-        return answer.status
+        return await status_at(self.nodes[node_id].stubs, timeout_s)
 
     async def leader(self, *, timeout_s: float = READY_TIMEOUT_S) -> str:
         """The node that a healthy majority says leads. Raises `ClusterFailed`."""

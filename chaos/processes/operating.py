@@ -2,14 +2,13 @@
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from typing import Any
 
 import grpc
 import grpc.aio
 
-from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
+from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed, in_time
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 
 CALL_TIMEOUT_S = 10.0
@@ -54,23 +53,15 @@ async def member(cluster: Cluster, node_id: str) -> cluster_pb2.Member | None:
     return next((each for each in answer.members if each.id == node_id), None)
 
 
-async def until_voting(cluster: Cluster, node_id: str) -> cluster_pb2.Member:
-    """Wait until the node is a voter, and return its record. Raises `ClusterFailed`."""
-    async with _within(f"{node_id} has no vote"):
+async def until_member(
+    cluster: Cluster, node_id: str, otherwise: str, holds: Callable[[cluster_pb2.Member], bool]
+) -> cluster_pb2.Member:
+    """Wait until the node's record meets a condition, and return it. Raises `ClusterFailed`."""
+    async with in_time(f"{node_id} {otherwise}", GRANTED_S_MAX):
         while True:
             record = await member(cluster, node_id)
-            if record is not None and record.role == cluster_pb2.MEMBER_ROLE_VOTER:
+            if record is not None and holds(record):
                 return record
-            await asyncio.sleep(AGAIN_S)
-
-
-async def until_level(cluster: Cluster, node_id: str, level: int) -> None:
-    """Wait until a node has reported its feature level. Raises `ClusterFailed`."""
-    async with _within(f"{node_id} does not tell of level {level}"):
-        while True:
-            record = await member(cluster, node_id)
-            if record is not None and record.feature_level == level:
-                return
             await asyncio.sleep(AGAIN_S)
 
 
@@ -79,7 +70,7 @@ async def _asked(
 ) -> Any:
     """Try the members in turn. `done` identifies an answer that shows that an earlier attempt succeeded."""
     unsure, apis = False, 0
-    async with _within(f"{type(request).__name__} was not granted"):
+    async with in_time(f"{type(request).__name__} was not granted", GRANTED_S_MAX):
         while True:
             stubs = list(cluster.apis.values())
             apis += 1
@@ -94,13 +85,3 @@ async def _asked(
                     raise ClusterFailed(f"{type(request).__name__}: {error.details()}") from error
                 unsure |= error.code() is not grpc.StatusCode.FAILED_PRECONDITION
             await asyncio.sleep(AGAIN_S)
-
-
-@asynccontextmanager
-async def _within(otherwise: str) -> AsyncIterator[None]:
-    """A timeout that raises `ClusterFailed`."""
-    try:
-        async with asyncio.timeout(GRANTED_S_MAX):
-            yield
-    except TimeoutError as error:
-        raise ClusterFailed(f"{otherwise} within {GRANTED_S_MAX:g} s") from error

@@ -10,22 +10,14 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import grpc.aio
 import tomlkit
 
 from garbagetruck.base.children import python
-from garbagetruck.chaos.processes.cluster import (
-    POLL_S,
-    READY_TIMEOUT_S,
-    STATUS_TIMEOUT_S,
-    Cluster,
-    ClusterFailed,
-)
+from garbagetruck.chaos.processes.cluster import POLL_S, READY_TIMEOUT_S, Cluster, ClusterFailed, in_time, status_at
 from garbagetruck.chaos.processes.orders import command_of
-from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.cluster.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
 from garbagetruck.cluster.local.supervisor import node_environment, start_logged
-from garbagetruck.v1 import cluster_pb2
 
 ID = "r1"
 GARBAGETRUCK = (*python(), "-c", "from garbagetruck.cli.main import main; main()")
@@ -36,22 +28,14 @@ RESTORE_TIMEOUT_S = 60.0
 class RestoredCluster:
     """It serves after `open`, with its cleanups paused. Call `close` in any case."""
 
+    stubs: Stubs
+
     def __init__(self, old: Cluster) -> None:
         self.report: dict[str, Any] = {}
         """The output of the restore."""
         self._old = old
         self._folder = old.folder / "elsewhere"
         self._process: asyncio.subprocess.Process | None = None
-        self._channel: grpc.aio.Channel | None = None
-
-    @property
-    def stubs(self) -> Stubs:
-        assert self._channel is not None, "not open"
-        return Stubs(self._channel)
-
-    @property
-    def log(self) -> Path:
-        return self._folder / f"{ID}.log"
 
     async def open(self) -> None:
         self._folder.mkdir()
@@ -60,14 +44,12 @@ class RestoredCluster:
         config = self._configure(places)
         await self._restore(config)
         command = command_of(self._folder, ID, self._old.plug_ins, config)
-        self._process = await start_logged(command, self.log, node_environment(os.environ))
-        self._channel = grpc.aio.insecure_channel(places["api"], options=CHANNEL_OPTIONS)
-        try:
-            async with asyncio.timeout(READY_TIMEOUT_S):
-                while not await self._leads():  # noqa: ASYNC110  # another process, which has no event for us
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError as error:
-            raise ClusterFailed(f"the restored cluster does not serve; see {self.log}") from error
+        log = self._folder / f"{ID}.log"
+        self._process = await start_logged(command, log, node_environment(os.environ))
+        self.stubs = Stubs(self._old.channel(places["api"]))
+        async with in_time(f"the restored cluster (see {log}) does not serve", READY_TIMEOUT_S):
+            while not (status := await status_at(self.stubs)) or status.leader_id != ID:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
 
     def _configure(self, places: dict[str, str]) -> Path:
         """Write the configuration of an old node, with the new addresses and folder."""
@@ -108,22 +90,8 @@ class RestoredCluster:
             raise ClusterFailed(f"the restore ended with {restoring.returncode}: {failure.decode(errors='replace')}")
         self.report = json.loads(told)
 
-    async def status(self) -> cluster_pb2.ClusterStatus | None:
-        """None when it does not answer."""
-        try:
-            answer = await self.stubs.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=STATUS_TIMEOUT_S)
-        except grpc.aio.AioRpcError:
-            return None
-        return answer.status
-
-    async def _leads(self) -> bool:
-        status = await self.status()
-        return status is not None and status.leader_id == ID
-
     async def close(self) -> None:
         """Idempotent."""
         if self._process is not None and self._process.returncode is None:
             self._process.send_signal(signal.SIGKILL)
             await self._process.wait()
-        if self._channel is not None:
-            await self._channel.close()

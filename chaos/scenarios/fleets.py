@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import grpc.aio
 from typing_extensions import override
 
 from garbagetruck.base.addresses import split_address
@@ -18,7 +17,7 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage
 from garbagetruck.chaos.workload.caller import RecordingCaller, RunContext
-from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
+from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.world import boottime_ns
 from garbagetruck.v1 import cleanup_spec_pb2, cluster_pb2, namespace_pb2
 
@@ -172,10 +171,8 @@ async def _fleet(stage: Stage) -> AsyncIterator[_Fleet]:
             wire = Wire(split_address(stage.cluster.nodes[node_id].api))
             await wire.open("127.0.0.1", 0)
             stack.push_async_callback(wire.close)
-            channel = grpc.aio.insecure_channel(wire.address, options=CHANNEL_OPTIONS)
-            stack.push_async_callback(channel.close)
             wires.append(wire)
-            nodes[node_id] = Stubs(channel)
+            nodes[node_id] = Stubs(stage.cluster.channel(wire.address))
         # A history of its own: what these services do is judged here, by the files.
         context = RunContext(nodes=nodes, history=History(grace_ms=GRACE_MS), now_ns=boottime_ns)
         for number in range(NAMESPACES):
