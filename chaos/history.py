@@ -186,9 +186,7 @@ class Finding:
 Record = Attempt | Written | Gone | Left | Cleaned | StatusSample | UsageSample | Disturbance | Standstill | Finding
 KINDS: dict[type, str] = {StatusSample: "sight", UsageSample: "burden"}
 """The kinds in history.jsonl that are not named after their class."""
-RecordT = TypeVar(
-    "RecordT", Attempt, Written, Gone, Left, Cleaned, StatusSample, UsageSample, Disturbance, Standstill, Finding
-)
+RecordT = TypeVar("RecordT", bound=Record)
 
 
 @dataclass(slots=True)

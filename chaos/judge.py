@@ -3,8 +3,7 @@
 A run in which a fault had no effect, or clients did nothing, is undecided and never passed.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from types import MappingProxyType
+from collections.abc import Callable, Iterable, Sequence
 
 from garbagetruck.chaos.checkers import leases, linearizability, nodes, objects
 from garbagetruck.chaos.history import Attempt, Disturbance, Finding, Gone, History, Verb
@@ -13,32 +12,27 @@ from garbagetruck.chaos.simulator.result import RunOutcome
 VIOLATIONS_MAX = 50
 """Further violations are left out."""
 
-CHECKERS: Mapping[str, Callable[[History], Iterable[str]]] = MappingProxyType(
-    {
-        check.__name__: check
-        for check in (
-            objects.in_use_is_never_deleted,
-            leases.acknowledged_is_never_lost,
-            nodes.one_history,
-            nodes.one_leader_for_each_term,
-            nodes.time_is_fair,
-            objects.every_orphan_is_reclaimed,
-            objects.what_is_called_cleaned_is_gone,
-            leases.tokens_are_monotonic,
-            leases.a_retry_is_one_operation,
-            leases.nothing_ends_early,
-            linearizability.linearizable,
-            nodes.no_zombie_leader,
-            nodes.usage_is_bounded,
-        )
-    }
+CHECKERS: Sequence[Callable[[History], Iterable[str]]] = (
+    objects.in_use_is_never_deleted,
+    leases.acknowledged_is_never_lost,
+    nodes.one_history,
+    nodes.one_leader_for_each_term,
+    nodes.time_is_fair,
+    objects.every_orphan_is_reclaimed,
+    objects.what_is_called_cleaned_is_gone,
+    leases.tokens_are_monotonic,
+    leases.a_retry_is_one_operation,
+    leases.nothing_ends_early,
+    linearizability.linearizable,
+    nodes.no_zombie_leader,
+    nodes.usage_is_bounded,
 )
 
 
 def violations_of(history: History) -> list[str]:
     """Return the checkers' findings, at most `VIOLATIONS_MAX`."""
     found = [f"not as it should be: {each.what}" for each in history.of(Finding) if not (each.holds or each.stalled_ms)]
-    for check in CHECKERS.values():
+    for check in CHECKERS:
         found.extend(check(history))
     return found[:VIOLATIONS_MAX]
 

@@ -147,7 +147,8 @@ async def _drain(
     rest_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
     await within(rest_s, lambda: stays.issuperset(object_folder.keys), poll_s=POLL_S)
     await within(REST_TIMEOUT_S, lambda: indexes_compared(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S)
-    dead = await _dead_letters(cluster)
+    status = await cluster.status(await cluster.leader())
+    dead = status.cleanup.dead_letter if status is not None else -1
     context.history.add(Finding(what=f"I4: no dead letters; there are {dead}", holds=dead == 0, at_ns=boottime_ns()))
 
 
@@ -157,8 +158,3 @@ def _survivors(cluster: Cluster) -> Finding:
     return Finding(
         what=f"no node ended by itself; gone: {', '.join(gone) or 'none'}", holds=not gone, at_ns=boottime_ns()
     )
-
-
-async def _dead_letters(cluster: Cluster) -> int:
-    status = await cluster.status(await cluster.leader())
-    return status.cleanup.dead_letter if status is not None else -1

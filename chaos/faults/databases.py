@@ -235,14 +235,6 @@ def _failing(doing: str) -> Iterator[None]:
         raise ClusterFailed(f"{doing}: {error}") from error
 
 
-def schema_older() -> UnknownSchema:
-    return UnknownSchema(KNOWN_VERSION - 1)
-
-
-def schema_newer() -> UnknownSchema:
-    return UnknownSchema(KNOWN_VERSION + 1)
-
-
 def _moved_to(space: str) -> list[str]:
     return [f"ALTER TABLE {SCHEMA}.{table} SET TABLESPACE {space}" for table in TABLES]
 

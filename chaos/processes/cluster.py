@@ -10,7 +10,7 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -223,7 +223,10 @@ class Cluster:
         await self.network.open(
             {(node.id, kind): getattr(node, kind.value) for node in planned.nodes for kind in ConnectionKind}
         )
-        storage = await self._open_database()
+        try:
+            storage = (await self.database.__aenter__()).settings if self.database else {}
+        except DatabaseFailed as error:
+            raise ClusterFailed(str(error)) from error
         if self.access is not None:
             self.access.prepare()
         for node in planned.nodes:
@@ -239,16 +242,6 @@ class Cluster:
     def _is_founded(self, status: cluster_pb2.ClusterStatus) -> bool:
         """Until its last founder has registered, a cluster is at level 1, and warns only as during an upgrade."""
         return self._all_serve(status) and status.feature_level == (self._feature_level or LEVEL_NEWEST)
-
-    async def _open_database(self) -> Mapping[str, Any]:
-        """Return the nodes' storage settings, which are empty without a database."""
-        if self.database is None:
-            return {}
-        try:
-            await self.database.__aenter__()
-        except DatabaseFailed as error:
-            raise ClusterFailed(str(error)) from error
-        return self.database.settings
 
     def channel(self, address: str, token: str = "") -> grpc.aio.Channel:
         """Make a channel that is closed with the cluster. Where grants count, the default token is the admin's."""

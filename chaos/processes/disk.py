@@ -8,6 +8,7 @@ import errno
 import os
 import time
 from pathlib import Path
+from typing import Any
 
 from typing_extensions import override
 
@@ -57,15 +58,9 @@ class UnreliableFile:
         self._file = file
         self._orders = orders
 
-    @property
-    def path(self) -> Path:
-        return self._file.path
-
-    def size(self) -> int:
-        return self._file.size()
-
-    def read(self, length: int, offset: int) -> bytes:
-        return self._file.read(length, offset)
+    def __getattr__(self, name: str) -> Any:
+        """No order concerns the other calls."""
+        return getattr(self._file, name)
 
     def write(self, data: bytes, offset: int) -> None:
         self._grow(offset + len(data))
@@ -80,9 +75,6 @@ class UnreliableFile:
         self._grow(size)
         self._file.allocate(size)
 
-    def truncate(self, size: int) -> None:
-        self._file.truncate(size)
-
     def sync(self) -> None:
         self._orders.sync(self.path)
         self._file.sync()
@@ -90,9 +82,6 @@ class UnreliableFile:
     def sync_all(self) -> None:
         self._orders.sync(self.path)
         self._file.sync_all()
-
-    def close(self) -> None:
-        self._file.close()
 
     def _grow(self, size: int) -> None:
         if self._orders.full() and size > self._file.size():

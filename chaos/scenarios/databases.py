@@ -3,14 +3,14 @@
 import asyncio
 
 from garbagetruck.chaos.faults.databases import (
+    KNOWN_VERSION,
     DatabaseCutOff,
     DatabaseFull,
     DatabaseKilled,
     DatabaseRefuses,
     DatabaseSlow,
     DatabaseStopped,
-    schema_newer,
-    schema_older,
+    UnknownSchema,
 )
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.faults.processes import Kill
@@ -72,8 +72,8 @@ async def postgres_full(stage: Stage) -> None:
 async def postgres_schema(stage: Stage) -> None:
     """The schema is too old, then too new: nothing is written until it is fixed, and then everything is."""
     for _ in range(stage.plan.times):
-        for fault in (schema_older(), schema_newer()):
-            await _in_nobodys_way(stage, fault)
+        for version in (KNOWN_VERSION - 1, KNOWN_VERSION + 1):
+            await _in_nobodys_way(stage, UnknownSchema(version))
 
 
 @scenario("postgres-killed-with-leader", covers=(3, 22), times=1, outage_s=4.0, postgres=True)

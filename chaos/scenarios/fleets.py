@@ -41,7 +41,7 @@ async def cut_fleet(stage: Stage) -> None:
     async with _fleet(stage) as fleet:
         crashed, *others = fleet.services
         await _until(stage, "every service has its lease", lambda: all(each.holds for each in fleet.services))
-        crashed.crash()
+        crashed.has_crashed = True
         await _until(
             stage, "I4: what a crashed service left is cleaned without an operator", lambda: not crashed.is_kept
         )
@@ -70,7 +70,8 @@ class _Service:
     has_session: bool
     holds: bool = False
     """Whether the service believes that it has its lease."""
-    _crashed: bool = False
+    has_crashed: bool = False
+    """Then it sends no more heartbeats."""
 
     @property
     def ttl_ms(self) -> int:
@@ -80,15 +81,11 @@ class _Service:
     def is_kept(self) -> bool:
         return self.file.exists()
 
-    def crash(self) -> None:
-        """Stop sending heartbeats."""
-        self._crashed = True
-
     async def run(self) -> None:
         """Acquire the lease whenever it is lost, and send heartbeats."""
         held = ""
         renew = self.caller.renew_session if self.has_session else self.caller.renew
-        while not self._crashed:
+        while not self.has_crashed:
             if not held:
                 held = await self._acquire()
             elif (renewal := await renew(held, ttl_ms=self.ttl_ms)).outcome is Outcome.REFUSED:

@@ -49,8 +49,5 @@ async def kill_follower(stage: Stage) -> None:
         async with stage.under(Kill([await stage.follower()])):
             await stage.load(DOWN_S)
         await stage.load(LOAD_S)
-        stage.check_timing(f"{leader} leads, in term {term} or the next", holds=await _leads(stage, leader, term))
-
-
-async def _leads(stage: Stage, leader: str, term: int) -> bool:
-    return await stage.leader() == leader and await stage.term() <= term + 1
+        has_stayed = await stage.leader() == leader and await stage.term() <= term + 1
+        stage.check_timing(f"{leader} leads, in term {term} or the next", holds=has_stayed)

@@ -69,10 +69,6 @@ class _Mass:
     _took_s: float = 0.0
     _end_s: float = 0.0
 
-    @property
-    def _firsts(self) -> range:
-        return range(0, self.stage.plan.size, BATCH)
-
     async def take(self) -> None:
         """Acquire all leases with a long TTL."""
         request = namespace_pb2.NamespaceServiceSetRequest(
@@ -138,7 +134,7 @@ class _Mass:
                 await do(first)
 
         async with asyncio.TaskGroup() as parts:
-            for first in self._firsts:
+            for first in range(0, self.stage.plan.size, BATCH):
                 parts.create_task(gated(first))
 
     def _any_node(self) -> Stubs:

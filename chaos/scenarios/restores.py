@@ -67,9 +67,8 @@ async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
             await _old_one_deletes_nothing(stage, keys)
             holding.cancel()
     await keeps_the_password(stage)
-    stage.check(
-        f"who moved renewed {holders.renewed} times, and was refused {holders.refused} times", holds=holders.well
-    )
+    is_well = holders.renewed >= len(holders.leases) and not holders.refused
+    stage.check(f"who moved renewed {holders.renewed} times, and was refused {holders.refused} times", holds=is_well)
 
 
 async def _old_one_deletes_nothing(stage: Stage, keys: list[str]) -> None:
@@ -99,10 +98,6 @@ class _Holders:
     leases: list[Attempt]
     renewed: int = 0
     refused: int = 0
-
-    @property
-    def well(self) -> bool:
-        return self.renewed >= len(self.leases) and not self.refused
 
     async def hold(self, caller: RecordingCaller, ttl_ms: int) -> None:
         """Renew until cancelled."""

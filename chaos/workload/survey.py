@@ -19,8 +19,8 @@ PAGE_SIZE = 1_000
 LIST_TIMEOUT_S = 10.0
 
 
-async def survey(context: RunContext, seed: int) -> int:
-    """Record the findings in the history, and return the number of leases."""
+async def survey(context: RunContext, seed: int) -> None:
+    """Record the findings in the history."""
     callers = {
         each: RecordingCaller(f"survey{each}", context, random.Random(f"{seed}/survey{each}"), each)
         for each in NAMESPACES
@@ -44,7 +44,6 @@ async def survey(context: RunContext, seed: int) -> int:
     _find(context, f"every acknowledged lease can be read; of {len(due)}, {unanswered} gave no answer", not unanswered)
     for caller in callers.values():
         await _compare_list(context, caller)
-    return outcomes.count(Outcome.OK)
 
 
 async def _compare_list(context: RunContext, caller: RecordingCaller) -> None:
