@@ -26,15 +26,13 @@ ROLES = {
 
 async def observe(cluster: Cluster, history: History, now_ns: Callable[[], int]) -> None:
     """Poll the nodes until cancelled."""
-    looks = 0
-    while True:
+    for looks in itertools.count():
         nodes = list(cluster.nodes.values())
         seen = await asyncio.gather(*(_sample_status(cluster, node, history, now_ns) for node in nodes))
         if looks % USAGE_EVERY == 0:
             # A node that is still reading its disk has not reached its normal usage.
             for node in itertools.compress(nodes, seen):
                 _sample_usage(node, history, now_ns)
-        looks += 1
         await asyncio.sleep(LOOK_S)
 
 

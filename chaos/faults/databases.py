@@ -6,7 +6,7 @@ The nodes are not touched. `heal` undoes only what `inject` did, so the nodes ha
 import asyncio
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import ClassVar
 
@@ -62,9 +62,7 @@ class DatabaseKilled(DatabaseFault):
     """`kill -9` of all of its processes; started again to heal."""
 
     name = "PostgreSQL is killed"
-
-    def __init__(self) -> None:
-        self._killed: list[int] = []
+    _killed: Sequence[int] = ()
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
@@ -81,9 +79,7 @@ class DatabaseStopped(DatabaseFault):
     """SIGSTOP of all server processes, and SIGCONT to heal. Connections stay open without answers."""
 
     name = "PostgreSQL is stopped"
-
-    def __init__(self) -> None:
-        self._stopped: list[int] = []
+    _stopped: Sequence[int] = ()
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:

@@ -64,7 +64,8 @@ async def _simulate(arguments: Sequence[str]) -> Trial:
         result = json.loads(output.splitlines()[-1])
         return Trial(TrialOutcome(result["fate"]), result["said"])
     except (IndexError, ValueError, KeyError, TypeError):
-        return Trial(TrialOutcome.UNDECIDED, f"the simulator ended with {code}: {_end_of(output)}")
+        lines = [line.strip() for line in output.splitlines() if line.strip()]
+        return Trial(TrialOutcome.UNDECIDED, f"the simulator ended with {code}: {' / '.join(lines[-3:])}")
 
 
 async def _run(command: Sequence[str]) -> tuple[int, str]:
@@ -85,8 +86,3 @@ async def _run(command: Sequence[str]) -> tuple[int, str]:
             process.kill()
             await process.communicate()
     return process.returncode or 0, said.decode(errors="replace")
-
-
-def _end_of(said: str) -> str:
-    lines = [line.strip() for line in said.splitlines() if line.strip()]
-    return " / ".join(lines[-3:])

@@ -118,8 +118,7 @@ class Node:
     def signal(self, number: signal.Signals) -> None:
         """Signal the process, unless it has exited."""
         if self.alive:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
+            proc.send(self.pid, number)
 
     def said(self, event: str) -> str:
         """Return the latest matching line at the end of the log, or an empty string."""

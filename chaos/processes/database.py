@@ -6,7 +6,6 @@ owner. `keeper` removes the server when the run ends. Everything runs on the loo
 
 import asyncio
 import json
-import os
 import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -197,8 +196,7 @@ class Database:
         """Send SIGKILL to all server processes, and return those that died of it."""
         pids = self.processes()
         for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+            proc.send(pid, signal.SIGKILL)
         await within(ENDED_TIMEOUT_S, lambda: not any(map(has_life, pids)))
         return [pid for pid in pids if not has_life(pid)]
 
@@ -208,8 +206,7 @@ class Database:
         # The parent comes first, so that it starts no more children.
         while fresh := [pid for pid in self.processes() if pid not in stopped]:
             for pid in fresh if stopped else fresh[:1]:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGSTOP)
+                proc.send(pid, signal.SIGSTOP)
                 stopped.append(pid)
             await within(
                 ENDED_TIMEOUT_S, lambda: all(proc.state_of(pid) == proc.STOPPED for pid in filter(has_life, stopped))

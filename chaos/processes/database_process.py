@@ -11,7 +11,6 @@ import shutil
 import signal
 import sys
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 
 from garbagetruck.chaos.processes import proc
@@ -53,8 +52,7 @@ def main() -> int:
 def resume(pid: int | None) -> None:
     """Resume a stopped server's processes, which would otherwise outlive it."""
     for each in () if pid is None else (pid, *proc.children(pid)):
-        with suppress(ProcessLookupError):
-            os.kill(each, signal.SIGCONT)
+        proc.send(each, signal.SIGCONT)
 
 
 if __name__ == "__main__":

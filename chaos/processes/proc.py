@@ -1,4 +1,4 @@
-"""Reads a process's state and resource usage. A missing process gives an empty result, not an error."""
+"""Signals a process, and reads its state and resource usage. A missing process gives an empty result, not an error."""
 
 import os
 from collections.abc import Sequence
@@ -26,6 +26,11 @@ def children(pid: int, *, recursive: bool = False) -> list[int]:
     with suppress(psutil.Error):
         return [each.pid for each in psutil.Process(pid).children(recursive)]
     return []
+
+
+def send(pid: int, number: int) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
 
 
 def folder_bytes(folder: Path) -> int:

@@ -1,7 +1,6 @@
 """A worker as a child process, behind a proxy of its own for each node. `worker` is what runs inside it."""
 
 import asyncio
-import contextlib
 import json
 import os
 import signal
@@ -66,8 +65,7 @@ class WorkerProcess:
     def signal(self, number: signal.Signals) -> None:
         """Signal the process, unless it has exited."""
         if self.process is not None and self.exit_code is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.process.pid, number)
+            proc.send(self.process.pid, number)
 
     async def kill(self) -> None:
         self.signal(signal.SIGKILL)

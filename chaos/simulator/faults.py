@@ -110,9 +110,7 @@ class ClusterFaults(Faults):
     def no_depot(self, host: Host, last_ms: int) -> None:
         """The storage outside the nodes is out of reach of all of them, or of one."""
         names = [each.name for each in self._hosts] if self._random.happens(0.7) else [host.name]
-        before = set(self._network.conditions.cut)
-        self._network.isolate(REMOTE_STORAGE, names)
-        self._mend_after(last_ms, before)
+        self._isolate(REMOTE_STORAGE, last_ms, names)
 
     def kill_leader_at_step(self) -> None:
         """Force an election between two steps of a list of cleanups."""

@@ -32,7 +32,6 @@ from garbagetruck.chaos.simulator.programs.restore import Disaster
 from garbagetruck.chaos.simulator.programs.stores import Stores
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
 from garbagetruck.chaos.simulator.programs.workers import Workers, worker_handlers
-from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.host import Cluster, Host
 from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID
 from garbagetruck.chaos.simulator.raft.operator import NAMES
@@ -182,7 +181,7 @@ class Simulation:
             wires=SimulatedTcp(world, self._network),
             peer_wires=SimulatedTcp(world, self._network, "peer-wire"),
             make_node=self._make_node,
-            oracle=RaftOracle(world.fail, self._look),
+            oracle=RaftOracle(world.fail, lambda name: self._cluster.look(name)),  # noqa: PLW0108 - it is made later
             hand_off_ms=HAND_OFF_MS,
             settings=raft_settings(self._settings.of(names[0], names)),
         )
@@ -207,10 +206,6 @@ class Simulation:
     def _make_node(self, host: Host, cluster: Cluster, number: int) -> SimulatedNode:
         self._world.after(0, self._faults.watch)
         return SimulatedNode(self._context, host, cluster, number)
-
-    def _look(self, name: str) -> tuple[int, VoterView | None]:
-        host = self._cluster.hosts[name]
-        return host.generation, None if host.node is None else host.node.replica.seen
 
     def _removed(self, key: str, bearing: int, token: int, asked_ns: int) -> None:
         """Tell both oracles, and kill the leader at each step of the first list that is cleaned."""

@@ -265,9 +265,7 @@ def _until_ready(process: subprocess.Popen[bytes], log: Path) -> str:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """SIGTERM, then SIGKILL after a bound."""
-    if process.poll() is not None:
-        return
+    """SIGTERM, then SIGKILL after a bound. A process that has ended gets neither."""
     process.terminate()
     try:
         process.wait(STOP_TIMEOUT_S)

@@ -185,17 +185,15 @@ class Faults:
         inbound = self._random.happens(0.5)
         self._isolate(host.name, last_ms, inbound=inbound, outbound=not inbound)
 
-    def _isolate(self, name: str, last_ms: int, *, inbound: bool = True, outbound: bool = True) -> None:
+    def _isolate(self, name: str, last_ms: int, others: Sequence[str] = (), **directions: bool) -> None:
         before = set(self._network.conditions.cut)
-        self._network.isolate(name, [each.name for each in self._hosts], inbound=inbound, outbound=outbound)
+        self._network.isolate(name, others or [each.name for each in self._hosts], **directions)
         self._mend_after(last_ms, before)
 
     def cut_pair(self, host: Host, last_ms: int) -> None:
         """Two nodes lose each other, and both keep the third."""
-        before = set(self._network.conditions.cut)
         other = self._random.choice([each for each in self._hosts if each is not host])
-        self._network.isolate(host.name, [other.name])
-        self._mend_after(last_ms, before)
+        self._isolate(host.name, last_ms, [other.name])
 
     def _mend_after(self, last_ms: int, before: set[tuple[str, str]]) -> None:
         new = self._network.conditions.cut - before

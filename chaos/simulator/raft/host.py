@@ -9,6 +9,7 @@ from pathlib import Path
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.disk import SimulatedDisk
 from garbagetruck.chaos.simulator.raft.damage import Damage, damage
+from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.node import FOLDER, RaftNode, Surroundings
 from garbagetruck.chaos.simulator.raft.tcp import End
 from garbagetruck.chaos.simulator.raft.threads import DiskSpeed
@@ -28,6 +29,10 @@ class Cluster(Surroundings):
 
     make_node: "Callable[[Host, Cluster, int], RaftNode]"
     hosts: "dict[str, Host]" = field(default_factory=dict)
+
+    def look(self, name: str) -> tuple[int, VoterView | None]:
+        host = self.hosts[name]
+        return host.generation, None if host.node is None else host.node.replica.seen
 
 
 class Host:

@@ -5,7 +5,6 @@ from functools import partial
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.raft.electorate import VoterView
 from garbagetruck.chaos.simulator.raft.faults import Faults
 from garbagetruck.chaos.simulator.raft.host import Cluster, Host
 from garbagetruck.chaos.simulator.raft.node import RaftNode
@@ -49,7 +48,7 @@ class RaftSimulation:
         self._chance = self._world.random("setup")
         network = Network(self._world)
         self._wires = SimulatedTcp(self._world, network)
-        self._oracle = RaftOracle(self._world.fail, self._look)
+        self._oracle = RaftOracle(self._world.fail, lambda name: self._cluster.look(name))  # noqa: PLW0108 - it is made later
         self._wires.tap = self._oracle.said
         heartbeat_ms = self._chance.choice((50, 100, 100))
         self._cluster = Cluster(
@@ -111,10 +110,6 @@ class RaftSimulation:
                 return self._run()
             finally:
                 self._world.close_all()
-
-    def _look(self, name: str) -> tuple[int, VoterView | None]:
-        host = self._cluster.hosts[name]
-        return host.generation, None if host.node is None else host.node.replica.seen
 
     def _run(self) -> Result:
         world = self._world
