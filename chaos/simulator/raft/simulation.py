@@ -48,7 +48,7 @@ class RaftSimulation:
         self._chance = self._world.random("setup")
         network = Network(self._world)
         self._wires = SimulatedTcp(self._world, network)
-        self._oracle = RaftOracle(self._world.fail, lambda name: self._cluster.look(name))  # noqa: PLW0108 - it is made later
+        self._oracle = RaftOracle(self._world.fail, lambda name: self._cluster.look(name))  # noqa: PLW0108 - made below
         self._wires.tap = self._oracle.said
         heartbeat_ms = self._chance.choice((50, 100, 100))
         self._cluster = Cluster(

@@ -232,7 +232,7 @@ async def keep_for(visit: Visit) -> Plan:
         return Result("It is held without an end", ["The leader is too old for holds that end. Remove it by hand."])
 
     effects = (
-        f"Puts the deletion off {until}. Then the grace of {format_remaining(found.grace_ms)} begins.",
+        f"Puts the deletion off {until}; the grace of {format_remaining(found.grace_ms)} follows.",
         "This places a hold that ends by itself. A lease or another hold that lasts longer still protects it.",
     )
     return Plan(f"Keep for {visit.get('duration').strip()}", effects, run, back, subject=found.name)

@@ -134,7 +134,7 @@ async def test_empty_selection_says_why(api):
     assert OTHER in await output_of(api, f"{DISCARD} --yes")
     assert OTHER in await output_of(api, "cleanup discard --host web-4 --reason gone --yes", exits=2)
     said = await output_of(api, f"cleanup discard --error-contains {OTHER} --reason gone")
-    assert "only dead letters" in said
+    assert "only at dead letters" in said
     assert f"--host {OTHER}" in said
     assert "Nothing matches" in await output_of(api, "cleanup retry --all")
     assert is_tracked(api, "due")
