@@ -185,7 +185,7 @@ class Faults:
         inbound = self._random.happens(0.5)
         self._isolate(host.name, last_ms, inbound=inbound, outbound=not inbound)
 
-    def _isolate(self, name: str, last_ms: int, others: Sequence[str] = (), **directions: bool) -> None:
+    def _isolate(self, name: str, last_ms: int, others: list[str] | None = None, **directions: bool) -> None:
         before = set(self._network.conditions.cut)
         self._network.isolate(name, others or [each.name for each in self._hosts], **directions)
         self._mend_after(last_ms, before)
