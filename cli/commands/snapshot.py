@@ -537,7 +537,8 @@ def _print_restored(invocation: Invocation, fields: Fields) -> None:
         flat["wait"] = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in flat.items() if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
-        note(fields["may_be_missing"], fields["doubt"])
+        # Only `doubt` knows whether they would. The JSON keeps that clause, because releases have printed it.
+        note(fields["may_be_missing"].replace(", and their resources would be cleaned", ""), fields["doubt"])
         for step, each in enumerate(fields["next"], start=1):
             note(f"{step}. {each}")
     else:
@@ -551,9 +552,7 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
     first = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set, " if has_tls else ""
-    serve = (
-        f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # starts a cluster of one node"
-    )
+    serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"
     last = f"garbagetruck member add --help  # for each other node: {join}, then add it"
@@ -561,7 +560,7 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
         if f"--config {config.absolute()}" in UNIT.read_text():
             is_moved = Path(restored["data_dir"]).resolve() != settings.node.data_dir.resolve()
             move = f"first move {data_dir} to {quoted(str(settings.node.data_dir))}; " if is_moved else ""
-            serve = f"sudo systemctl enable --now {UNIT.stem}  # {move}starts a cluster of one node"
+            serve = f"sudo systemctl enable --now {UNIT.stem}  # {move}it serves alone"
             join = f"set incarnation = {restored['incarnation']} in cluster.toml, and run `send --join`"
             last = f"garbagetruck docs disaster-recovery  # for the other nodes: {join}"
     if restored["later_entries"]:

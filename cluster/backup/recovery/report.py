@@ -7,8 +7,11 @@ from garbagetruck.cluster.backup.recovery.restore import Restored
 from garbagetruck.cluster.backup.recovery.sources import Source, StoredSource
 from garbagetruck.cluster.machine import features
 
-PROTECTION_MISSING = " Holds, keeps and forgets may be missing, too. Repeat them before you resume cleanups."
-"""The quarantine does not protect their resources, because no holder renews them."""
+PROTECTION_MISSING = (
+    " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
+    " resume cleanups."
+)
+"""The quarantine does not protect these resources, because no holder renews them."""
 IN_DOUBT = (
     "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
     " disaster-recovery` shows how to keep what you need, and how to have the rest cleaned."
