@@ -260,7 +260,7 @@ class Schema:
         """Raises SchemaTooNew and SchemaTooOld."""
         found = await self._version(session)
         if found < KNOWN_VERSION and self._settings.migrate:
-            await session.value("schema_lock", self._lock_key)
+            await session.value("schema_lock", LOCK_KEY_HIGH << 32 | zlib.crc32(self._settings.schema.encode()))
             found = await self._version(session)  # another may have migrated while we waited
             if found < KNOWN_VERSION:
                 await self._migrate(session, found)
@@ -281,10 +281,6 @@ class Schema:
         elif not await session.value("schema_may_create", name):
             remedy = "grant it CREATE, or let the owner run `garbagetruck snapshot migrate`"
             raise StorageMisconfigured(f"the role may not create the tables of schema {name}; {remedy}")
-
-    @property
-    def _lock_key(self) -> int:
-        return LOCK_KEY_HIGH << 32 | zlib.crc32(self._settings.schema.encode())
 
     async def _version(self, session: Session) -> int:
         """0 without a schema."""

@@ -191,7 +191,7 @@ class RaftNode(LogListener):
             station=self._host.station,
             process=self.raft,
             handshake_s=self._cluster.settings.handshake_ms_max / 1_000,
-            on_bug=self._break,
+            on_bug=lambda error: self.replica.break_by(error),  # noqa: PLW0108 - it is made later
         )
 
     def _tap(self, listener: LogListener) -> LogListener:
@@ -204,9 +204,6 @@ class RaftNode(LogListener):
     def _members(self) -> list[RaftMember]:
         """Return all members that this node knows."""
         return [RaftMember(each, f"127.0.0.1:{each.removeprefix('n')}") for each in self._host.told]
-
-    def _break(self, error: BaseException) -> None:
-        self.replica.break_by(error)
 
     def _make_thread(self, target: Callable[[], None], name: str) -> threading.Thread:
         del name
