@@ -96,13 +96,9 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     leases_per_holder_max: Annotated[int | None, _count("The most leases of one holder.")] = None,
     resources_max: Annotated[int | None, _count("The most resources in the namespace.")] = None,
     sessions_max: Annotated[int | None, _count("The most sessions in the namespace.")] = None,
-    grace_min: Annotated[
-        int | None, duration(help="The shortest grace. It also applies to things that already wait.")
-    ] = None,
+    grace_min: Annotated[int | None, duration(help="The shortest grace, also for things that already wait.")] = None,
     silence_wait: Annotated[int | None, duration(help="How long a silent holder is waited for. 0: not at all.")] = None,
-    scratch_grace: Annotated[
-        int | None, duration(help="The grace of a temporary thing that one block used and finished.")
-    ] = None,
+    scratch_grace: Annotated[int | None, duration(help="The grace of finished, unshared temporary files.")] = None,
     attempts_max: Annotated[int | None, _count("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[int | None, duration(help="Delay before the second attempt; it doubles.")] = None,
     retry_delay_max: Annotated[int | None, duration(help="Longest delay between attempts.")] = None,

@@ -63,9 +63,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
     ] = None,
     older_than: Annotated[int, duration(help="Things that changed within this time are too young to report.")] = "3d",  # type: ignore[assignment]  # typer parses it
-    import_file: Annotated[
-        str, typer.Option(metavar="FILE", help="List the unexplained things here, for `resource import`.")
-    ] = "",
+    import_file: Annotated[str, typer.Option(metavar="FILE", help="List the findings for `resource import`.")] = "",
     name: Annotated[str, typer.Option(metavar="TEMPLATE", help="A resource's name in the import file.")] = "{name}",
     allow: Annotated[
         list[Doubt] | None, typer.Option(help="Write the import file despite this problem; may be repeated.")

@@ -68,5 +68,5 @@ async def _repeat(call: Call, request: KeepRequest) -> KeepResponse:
     ]
     for each in operations:
         call.check(each)
-    outcomes = [temporary.explained(each, repr(request.resource)) for each in await call.commit(operations)]
+    outcomes = [temporary.explained(call, each, repr(request.resource)) for each in await call.commit(operations)]
     return KeepResponse(token=max(accepted(each, TargetKept).token for each in outcomes))

@@ -59,7 +59,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         folder = _default(call, for_folders=for_folders)
     if machine.ownership(folder.child(ANY_NAME).completed(call).target).is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no block; use `work.path / name`"
-        message = places.refusal(call, problem, for_folders=for_folders).message
+        message = places.refusal(call, problem, for_folders=for_folders).message + _after_restore(call)
         raise errors.of_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
     return temporary_pb2.FindFolderResponse(
         place=folder.place(),
@@ -397,7 +397,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             return temporary_pb2.KeepResponse(place=thing.place, token=outcome.token)
         assert isinstance(outcome, Refused), outcome
         if not tries_left or request.is_destination or outcome.reason is not Reason.TARGET_IN_USE:
-            accepted(explained(outcome, location), TargetKept)
+            accepted(explained(call, outcome, location), TargetKept)
     raise AssertionError("the last attempt always raises or returns")
 
 
@@ -427,14 +427,12 @@ async def _require_no_root(call: Call, request: temporary_pb2.KeepRequest, place
         raise errors.of_reason("INVALID_ARGUMENT", message, field="place", **details)
 
 
-def explained(refusal: Outcome, location: str) -> Outcome:
+def explained(call: Call, refusal: Outcome, location: str) -> Outcome:
     """The machine's words name targets, and resources that the caller may not see."""
     if not isinstance(refusal, Refused):
         return refusal
     if refusal.reason is Reason.TARGET_IN_USE:
-        why = (
-            "has a lease with a cleanup, which would delete it; keep that resource, or choose a name that nobody leases"
-        )
+        why = "belongs to a resource whose cleanup would delete it; keep that resource, or choose another name"
     elif refusal.reason is Reason.TARGET_OVERLAPS and "within" in dict(refusal.metadata):
         why = "contains things that are deleted when their leases end; choose another name"
     elif refusal.reason is Reason.TARGET_OVERLAPS:
@@ -443,7 +441,13 @@ def explained(refusal: Outcome, location: str) -> Outcome:
         why = "is being cleaned, or an earlier deletion may still arrive; try again later, or choose another name"
     else:
         return refusal
-    return Refused(refusal.reason, f"{location} {why}", "place", refusal.retry_after_ms)
+    return Refused(refusal.reason, f"{location} {why}{_after_restore(call)}", "place", refusal.retry_after_ms)
+
+
+def _after_restore(call: Call) -> str:
+    """A thing whose keep was lost looks temporary, which its application cannot know."""
+    hint = "; if it was kept before, a restore has lost that, and `garbagetruck status` shows how to keep it again"
+    return hint if call.node.machine.in_doubt().get(call.namespace) else ""
 
 
 # -- Tickets -----------------------------------------------------------------------------------------------------------

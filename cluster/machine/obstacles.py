@@ -42,7 +42,7 @@ from garbagetruck.cluster.machine.state import State
 OVERRULE = "cleanup now"
 _IN_DOUBT = "it is in doubt, because a restore may have lost its keep"
 _RETIMING = "the namespace's new minimum grace is still being applied"
-_UNSWEPT = "expiries are still being swept, and may engage a brake that holds it"
+_UNSWEPT = "many leases are still being expired, which may engage a brake"
 
 
 def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True, with_wait: bool = True) -> list[Wait]:
@@ -239,7 +239,7 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
         yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT}; `status` shows the choices", advice=("status",))
     elif Wait.RESTORED in stops:
         ends_ms = 0 if state.cleanups_paused else quarantine.until_ms(state, namespace.name)
-        why = "the cluster was restored, and waits for holders it may not know of any more"
+        why = "the cluster was restored, and waits for holders that the backup does not know"
         yield Obstacle(Wait.RESTORED, why, ends_ms)
     if Wait.BRAKE in stops and namespace.brake_engaged:
         reason = sentences.read_brake_reason(namespace.brake_reason)

@@ -171,6 +171,24 @@ def test_i14_scan_keeps_all_that_the_references_need(tmp_path):
 
 
 @pytest.mark.long
+def test_refusal_for_a_thing_in_doubt_names_the_restore(tmp_path):
+    node = Lone(tmp_path / "node")
+    with node.running("--bootstrap"):
+        node.lease("album")
+    node.restore(node.plan.data_dir.rename(tmp_path / "old"))
+    with node.running(), garbagetruck.connect_sync(str(node.plan.api), timeout=30) as truck:
+        with truck.temp_file(node.root) as new, pytest.raises(garbagetruck.TargetInUse, match="a restore has lost"):
+            new.keep_as(node.root / "album")
+        (node.root / "album").unlink()
+        (node.root / "album").mkdir()
+        with (
+            pytest.raises(garbagetruck.TargetOverlaps, match="a restore has lost"),
+            truck.temp_file(node.root / "album"),
+        ):
+            pass
+
+
+@pytest.mark.long
 def test_elections_and_restarts_raise_no_alarm(tmp_path):
     with LocalCluster(tmp_path / "cluster") as cluster:
         line, file = Line(cluster), ProgressFile(str(cluster.files), "", "tests").path

@@ -16,7 +16,10 @@ IN_DOUBT = (
     "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
     " disaster-recovery` shows how to keep what you need, and how to have the rest cleaned."
 )
-NO_DOUBT = "At this node.feature_level nothing is in doubt, so resuming deletes a thing whose hold or keep is missing."
+NO_DOUBT = (
+    "At this node.feature_level nothing is in doubt, so resuming deletes a thing whose hold or keep is missing. To"
+    " prevent that, remove the setting, and restart the node before you resume."
+)
 NO_REPEATS = (
     " At node.feature_level {level}, clients cannot repeat their lost keeps, and a lost ticket is called gone. Unless"
     " you must go back to an older version, remove that setting, and restore again into an empty folder."
