@@ -2,8 +2,9 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
+from pathlib import Path
 
 import structlog
 from structlog.typing import EventDict
@@ -14,10 +15,15 @@ from garbagetruck.cli.output.render import note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
+from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
+from garbagetruck.cluster.handlers.file.uses import require_unused
+from garbagetruck.cluster.handlers.file.walk import Folders, ForbiddenError, RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
+    NOT_OBSERVED,
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
@@ -43,9 +49,7 @@ class FileCleaner:
                 parameters if task.quiet_ms is None else Doubted(parameters, task.quiet_ms)
             )
         except NotYet as answer:
-            task.not_yet(str(answer), answer.again_in_s or 0)
-            assert task.answer is not None, "it was just recorded"
-            task.answer.is_locked = isinstance(answer, Locked)
+            _put_off(task, answer)
         except InvalidParametersError as error:
             task.failed(str(error), retry=False, of_target=True)
         except ObservationError as error:
@@ -76,6 +80,25 @@ class FileCleaner:
             task.keep(str(keep))
         finally:
             ended.set()  # a cancellation does not stop the thread
+
+
+def observe_uses(root: HostRoot, task: Task) -> str:
+    """For a worker with a command, which may delete what the handler would refuse. Only a use holds that back."""
+    try:
+        if task.quiet_ms is not None:
+            with suppress(OSError, InvalidParametersError, ForbiddenError, RootChangedError):
+                place, status = locate({"path": task.path}, [Root("", root.real, root.real)]), Path(root.real).stat()
+                with Batch(Folders(place.root, (status.st_dev, status.st_ino))) as batch:
+                    require_unused(batch, place, status.st_dev, root.ID_NAME, task.quiet_ms)
+    except NotYet as answer:
+        _put_off(task, answer)
+    return NOT_OBSERVED
+
+
+def _put_off(task: Task, answer: NotYet) -> None:
+    task.not_yet(str(answer), answer.again_in_s or 0)
+    assert task.answer is not None, "it was just recorded"
+    task.answer.is_locked = isinstance(answer, Locked)
 
 
 def _answer(task: Task, result: CleanupResult) -> None:

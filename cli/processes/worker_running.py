@@ -110,11 +110,12 @@ class RunningWorker:
         if self.root is None:
             await work(partial(self._clean, None, command.clean))
             return
-        from garbagetruck.cli.processes.worker_files import file_cleaner, root_check
+        from garbagetruck.cli.processes.worker_files import file_cleaner, observe_uses, root_check
 
         clean = partial(self._clean, root_check(self.root))
         if self.argv:
-            await work(partial(clean, command.clean))
+            uses = partial(asyncio.to_thread, observe_uses, self.root)
+            await work(partial(clean, command.clean), observe=partial(self._observe, uses))
             return
         async with file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
             await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)

@@ -193,6 +193,17 @@ def test_i18_lock_of_another_user_counts(scene, tmp_path, is_container):
 
 
 @pytest.mark.long
+def test_i18_worker_with_a_command_asks_the_lock(scene, tmp_path):
+    (root := tmp_path.resolve() / "root").mkdir()
+    command = GARBAGETRUCK, "worker", "host", "--root", root, "--", "sh", "-c", 'rm -rf -- "$CLEANUP_PATH"'
+    worker = scene.enter_context(running(*command, env=scene.variables(HASTY), stderr=subprocess.PIPE, text=True))
+    assert any(line.startswith("ready") for line in worker.stderr)
+    process, work = scene.block(*BREAKS["exec"], GARBAGETRUCK_DIR=str(root))
+    scene.until_locked(work)
+    goes_with(process, work)
+
+
+@pytest.mark.long
 def test_i18_run_locks_its_folder(scene):
     script = 'touch "$TMPDIR/file"; echo "$TMPDIR"; exec sleep 3600'
     process, work = scene.start(GARBAGETRUCK, "run", "--ttl", "1s", "--", "sh", "-c", script)
