@@ -53,8 +53,9 @@ def _changed_s(path: str, status: os.stat_result, since_s: float) -> float:
     ends_s = time.monotonic() + WALK_S_MAX
     try:
         for each in chain((status,), islice(within, ENTRIES_MAX)):
-            if each.st_ctime > since_s:
-                return each.st_ctime
+            is_shared = each.st_nlink > 1 and stat.S_ISREG(each.st_mode)  # a link made elsewhere changes its ctime
+            if (changed_s := min(each.st_mtime, each.st_ctime) if is_shared else each.st_ctime) > since_s:
+                return changed_s
             if time.monotonic() > ends_s:
                 break
     except FileNotFoundError:  # somebody has just removed it

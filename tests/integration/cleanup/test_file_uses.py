@@ -89,6 +89,21 @@ async def test_i18_change_anywhere_within_is_a_use(root, use_of, change):
     assert time.time() - changed_s > 0.9 * QUIET_MS / 1_000
 
 
+async def test_i4_link_from_elsewhere_is_no_use_but_a_write_is(root, use_of):
+    file = root / "work/deep/file"
+    os.link(file, root / "cache")
+
+    async def is_quiet_while_linked():
+        (root / "other").unlink(missing_ok=True)
+        os.link(file, root / "other")
+        return await use_of(QUIET_MS) is None
+
+    await eventually(is_quiet_while_linked)
+    since_s = time.time() - QUIET_MS / 2_000
+    file.write_text("more")
+    assert uses._changed_s(str(root / "work"), (root / "work").stat(), since_s) > since_s
+
+
 async def test_i18_change_in_the_last_of_many_folders_is_a_use(root, use_of):
     for number in range(3_000):
         (root / f"work/{number}").mkdir()
