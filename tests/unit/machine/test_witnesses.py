@@ -58,6 +58,12 @@ def test_wait_for_quiet_ends_with_the_silence_wait():
     assert asked(log) == 0
 
 
+def test_i18_wait_for_quiet_begins_with_the_first_look():
+    log = orphaned()
+    log.advance(120 * MINUTE_MS)  # as under a pause
+    assert asked(log) == 10_000
+
+
 def test_i18_operator_overrules_the_witnesses():
     log = orphaned()
     log.one(log.settling(OperatorVerdict.NOW, DRAWN))
