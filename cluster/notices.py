@@ -370,7 +370,7 @@ def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice
         f"{', '.join(holders)} in namespace {name} {'have' if holders[1:] else 'has'} been silent for"
         f" {format_remaining(clock_ms - sessions[-1].heard_ms)} in {counted(len(sessions), 'session')}; the leases"
         f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later}; close the sessions"
-        " only if those programs are dead"
+        " only if those programs and their child processes are dead"
     )
     look += "" if holders[1:] else f" --holder={shlex.quote(holders[0])}"
     go_on = f"garbagetruck session close -n {name} {' '.join(each.session_id for each in sessions)}"

@@ -509,7 +509,8 @@ def close_session(
     if invocation.request_id and session_id[1:]:
         raise typer.BadParameter("--request-id names one request; close one session with it")
     invocation.confirm(
-        f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned."
+        f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned, even if a"
+        " process still uses it."
     )
 
     async def work(truck: Truck) -> None:

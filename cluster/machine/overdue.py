@@ -131,7 +131,7 @@ class Silence(NamedTuple):
 
     def told(self, clock_ms: int) -> str:
         silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"
-        return f"{silent}, and may be stopped or cut off; if it is dead, `{self.advice}` ends the wait"
+        return f"{silent}, and may be stopped or cut off; if it is dead, with its child processes, `{self.advice}` ends the wait"
 
 
 def silence_of(state: State, session_id: str) -> Silence | None:
@@ -140,6 +140,8 @@ def silence_of(state: State, session_id: str) -> Silence | None:
         return None
     session = state.sessions[session_id]
     heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
+    if not until_ms and session.deadline_ms > state.clock_ms + session.ttl_ms:
+        until_ms = session.deadline_ms  # a refusal does not end a wait that has begun
     if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None
     has_stream = until_ms != session.deadline_ms <= state.clock_ms + session.ttl_ms

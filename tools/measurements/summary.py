@@ -9,7 +9,11 @@ README = ROOT / "README.md"
 INTRODUCTION = "Three nodes and the client shared one machine. See [the method](docs/reference/measurements.md)."
 QUOTED = (
     ("leases taken per second, with 64 single calls in flight", "etcd", "acquires a second, 64 in flight"),
-    ("leases taken per second through our Python client, which batches calls", "etcd", "acquires a second through the Python client"),
+    (
+        "leases taken per second through our Python client, which batches calls",
+        "etcd",
+        "acquires a second through the Python client",
+    ),
     ("latency of taking a lease, one call at a time (p50, p99)", "etcd", "p50 and p99 with one in flight"),
     ("the pause in writes after `kill -9` of the leader", "etcd", "writes resume after"),
     ("files leased, created and deleted per second", "postgres", "such lives a second"),

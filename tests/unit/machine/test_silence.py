@@ -168,6 +168,15 @@ def test_i12_refused_holder_gets_its_hold_at_once():
     assert [each.id for each in log.machine.resource("default", "r0").holds] == [REFUSED_HOLD]
 
 
+def test_i18_silent_holder_is_still_named_after_a_refusal():
+    hosts = Hosts(2)
+    hosts.cut(0)
+    hosts.skip(5 * MINUTE_MS)
+    (before,), log = hosts.notices(), hosts.log
+    log.one(NoteRefusal(log.at_ms, "default", "app", session_ids=(hosts.sessions[0][1],)))
+    assert [(each.go_on, each.ends_ms) for each in hosts.notices()] == [(before.go_on, before.ends_ms)]
+
+
 @pytest.mark.parametrize(("namespaces", "ttl_ms"), [(1, TTL_MS), (2, TTL_MS), (1, 10 * MINUTE_MS)])
 def test_machines_that_die_minutes_apart_engage_no_brake(namespaces, ttl_ms):
     hosts = Hosts(0, namespaces=namespaces)
