@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -14,7 +15,7 @@ from garbagetruck.client import CleanupSettings
 from garbagetruck.client.errors import FeatureNotEnabled
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, until
 
 VERSIONS = {commit: each.version for commit, each in RELEASES.items() if each.level >= 7}
 WITHOUT_TICKETS = {"0.1.0", "0.3.0"}
@@ -26,6 +27,15 @@ import garbagetruck
 with garbagetruck.temp_file(prefix="queued") as file:
     file.path.write_text(garbagetruck.__version__)
     print(file.hand_over("1d"))
+"""
+OPEN_BLOCKS = """
+import sys, garbagetruck
+with garbagetruck.temp_dir(prefix="scratch") as scratch, garbagetruck.temp_file(prefix="result") as result:
+    (scratch.path / "part").write_text("done")
+    print(scratch.path, result.path, flush=True)
+    sys.stdin.read()
+    result.path.write_text((scratch.path / "part").read_text())
+    result.keep()
 """
 
 
@@ -141,13 +151,34 @@ async def roll(cluster, truck, sources, load):
             await lead_and_compare(cluster, truck, leader)
 
 
+def variables_of_release(cluster, sources):
+    released, _ = sources.values()
+    return os.environ | {"PYTHONPATH": str(released), "GARBAGETRUCK_ENDPOINTS": cluster.endpoints}
+
+
+@contextmanager
+def open_blocks_of_release(cluster, sources):
+    """The release's client takes no lock, so only its leases protect these blocks."""
+    old, _ = sources
+    if old in WITHOUT_TICKETS:
+        yield
+        return
+    command, variables = [sys.executable, "-Pc", OPEN_BLOCKS], variables_of_release(cluster, sources)
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        scratch, result = map(Path, program.stdout.readline().split())
+        yield
+    assert program.returncode == 0
+    until(lambda: not scratch.exists())
+    assert result.read_text() == "done"
+
+
 def tickets_of_release(cluster, sources):
     """One ticket that the release's client got from the release's nodes, if that version has tickets."""
     old, _ = sources
     if old in WITHOUT_TICKETS:
         return []
-    variables = {"PYTHONPATH": str(sources[old]), "GARBAGETRUCK_ENDPOINTS": cluster.endpoints}
-    return [subprocess.check_output([sys.executable, "-Pc", HAND_OVER], env=os.environ | variables, text=True).strip()]
+    variables = variables_of_release(cluster, sources)
+    return [subprocess.check_output([sys.executable, "-Pc", HAND_OVER], env=variables, text=True).strip()]
 
 
 async def ticket_is_open_and_ends(truck, ticket, version):
@@ -189,7 +220,8 @@ async def test_i3_mixed_versions_compute_same_state(cluster, sources):
         async with asyncio.TaskGroup() as writers:
             for _ in range(WRITERS):
                 writers.create_task(load.run())
-            await roll(cluster, truck, sources, load)
+            with open_blocks_of_release(cluster, sources):
+                await roll(cluster, truck, sources, load)
             load.is_over = True
         await eventually(lambda: not any((cluster.files / each).exists() for each in load.going), period_s=0.5)
         print(f"{len(load.staying)} files stayed, and {len(load.going)} were deleted")
