@@ -6,7 +6,8 @@ Invariants:
 - Only a leader judges, once a majority has confirmed it. So neither a lagging nor a deposed node raises an alarm.
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
   operator removes the file.
-- A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops.
+- A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops,
+  and none begins under a new leader before the first look at each root, unless that look hangs.
 - A root has one writer. Another incarnation takes it over only once that has stopped.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
@@ -68,6 +69,8 @@ class _Root:
     look_began_s: float = 0.0
     failure: str = ""
     is_written: bool = True
+    is_judged: bool = False
+    """Under this leadership."""
     found: Progress | None = None
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
@@ -98,22 +101,25 @@ class RootWatch:
         self._roots: dict[tuple[str, str], _Root] = {}
         self._first_index = 0
         """Of this node's leadership. No earlier leader of this log has applied that entry."""
+        self._led_since_s = 0.0
+        self._are_roots_judged = False
         self._wake = asyncio.Event()
 
     def started_leading(self, epoch: int) -> None:
         del epoch
-        self._first_index = self.applied_index()
+        self._first_index, self._led_since_s = self.applied_index(), self._now_s()
         self._wake.set()
 
     def stopped_leading(self, epoch: int) -> None:
         del epoch
+        self._are_roots_judged = False
         for each in self._roots.values():
-            each.clear_until_s, each.failure = 0, ""
+            each.clear_until_s, each.failure, each.is_judged = 0, "", False
 
     def is_clear(self, handler: str) -> bool:
         """Whether a cleanup of this handler may begin."""
         now_s = self._now_s()
-        return all(each.clear_until_s > now_s for each in self._roots_of(handler))
+        return self._are_roots_judged and all(each.clear_until_s > now_s for each in self._roots_of(handler))
 
     async def run(self) -> None:
         """Until cancelled. Each root has its own task, so one that hangs delays no other."""
@@ -122,6 +128,10 @@ class RootWatch:
                 self._wake.clear()
                 roots = [(name, each) for name in self.registry.names for each in self._roots_of(name)]
                 self.registry.take_root_problems(self._problems(roots))
+                if self.leadership.leading and not self._are_roots_judged:
+                    is_late = self._now_s() > self._led_since_s + LOOK_S_MAX
+                    self._are_roots_judged = is_late or all(each.is_judged for _, each in roots)
+                    self.registry.on_enabled()
                 for _, root in roots:
                     if self.leadership.leading and (root.look is None or root.look.done()):
                         root.look, root.look_began_s = looks.create_task(self._look(root)), self._now_s()
@@ -158,10 +168,12 @@ class RootWatch:
         return self.machine.root_conflict(root.key) or (root.unlogged if self.leadership.leading else None)
 
     async def _look(self, root: _Root) -> None:
-        failure, is_clear = "", False
+        failure, is_clear, first_index = "", False, self._first_index
         try:
             is_clear = await self._compare(root)
-        except (OperatingError, RootChangedError, FileNotFoundError):
+        except OperatingError:
+            first_index = -1  # it may have found a conflict, and not recorded it
+        except (RootChangedError, FileNotFoundError):
             pass  # the next look tries again, and the registry tells of a root that has changed
         except (OSError, ValueError) as error:
             why = error.strerror if isinstance(error, OSError) else "it is damaged"
@@ -169,6 +181,9 @@ class RootWatch:
         was_clear = root.clear_until_s > self._now_s()
         root.clear_until_s = root.look_began_s + STOPPED_AFTER_S if is_clear else 0
         root.failure = failure if self.leadership.leading else ""
+        if self._still_leads(first_index) and not root.is_judged:
+            root.is_judged = True
+            self._wake.set()
         if is_clear and not was_clear:
             self.registry.on_enabled()
 

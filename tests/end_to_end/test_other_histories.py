@@ -7,6 +7,7 @@ import shutil
 import signal
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -18,9 +19,16 @@ from tests.cluster_fixtures.local import LocalCluster, lay_out_one_node, ready_n
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.ports import free_base_port
 from tests.programs import program
+from tests.support.applications import running
 from tests.support.waiting import until
 
 CASES = ("restored", "late_mount", "level_10")
+SLOW_ROOTS = """
+import sys, time
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    from garbagetruck.cluster.handlers.file.progress import ProgressFile
+    ProgressFile.read = lambda self, read=ProgressFile.read: time.sleep(7) or read(self)
+"""
 
 
 class Lone:
@@ -110,6 +118,28 @@ def test_i14_node_from_an_older_image_deletes_nothing(tmp_path, monkeypatch, cas
             node.cleans("new")
         assert (node.root / "kept").exists()
         assert "cleanup_handler_disabled" not in node.plan.log.read_text()
+
+
+@pytest.mark.long
+def test_i14_no_handler_begins_before_the_roots_are_read(tmp_path, monkeypatch):
+    """The image has a due cleanup of a worker, and the roots are slow to answer."""
+    node, image, cleaned = Lone(tmp_path / "node"), tmp_path / "image", tmp_path / "cleaned"
+    with node.running("--bootstrap"):
+        node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
+        until(lambda: node.line.json("cleanup get due")["state"] == "due")
+    shutil.copytree(node.plan.data_dir, image)
+    with node.running():
+        node.line("lease release --keep-resource", node.line.name("lease acquire due --ttl 1h --existing"))
+        index = node.applied()
+        until(lambda: node.progress()["index"] >= index)
+    shutil.rmtree(node.plan.data_dir)
+    image.rename(node.plan.data_dir)
+    (tmp_path / "sitecustomize.py").write_text(SLOW_ROOTS)
+    worker = Path(sys.executable).with_name("garbagetruck"), "worker", "worker", "--endpoints", str(node.plan.api)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with node.running(), running(*worker, "--", "touch", cleaned):
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+    assert not cleaned.exists()
 
 
 @pytest.mark.long
