@@ -299,6 +299,8 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
     if refusal := _changed_since(state, operation, resource):
         return refusal
     because = _cut(operation.because)
+    if resource.key in state.answers.locked and not operation.is_locked:
+        state.answers.pop(resource.key)  # the wait for a writer begins when the lock ends
     begins, due_ms = _store_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
     if operation.is_locked:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_locked=True))

@@ -33,7 +33,7 @@ def quiet_ms(state: State, resource: Resource) -> int | None:
     if not (resource.quiet_ms and resource.is_intact):  # a cleanup that has begun changes the thing itself
         return 0
     answer = state.answers.rows.get(resource.key)  # the wait counts from the first look, which a pause may delay
-    waited_ms = state.clock_ms - answer.since_ms if answer else 0
+    waited_ms = state.clock_ms - answer.since_ms if answer and not answer.is_locked else 0
     return resource.quiet_ms if waited_ms < state.namespaces[resource.namespace].silence_wait_ms else 0
 
 

@@ -64,6 +64,19 @@ def test_i18_wait_for_quiet_begins_with_the_first_look():
     assert asked(log) == 10_000
 
 
+def test_i18_lock_does_not_use_up_the_wait_for_quiet():
+    log = orphaned()
+    log.one(replace(log.postponing(DRAWN, again_in_ms=1_000), is_locked=True))
+    log.advance(120 * MINUTE_MS)
+    assert asked(log) == 10_000
+    log.one(log.postponing(DRAWN, again_in_ms=1_000))
+    log.advance(59 * MINUTE_MS)
+    assert asked(log) == 10_000
+    log.advance(2 * MINUTE_MS)
+    assert asked(log) == 0
+    integrity.check(log.machine)
+
+
 def test_i18_operator_overrules_the_witnesses():
     log = orphaned()
     log.one(log.settling(OperatorVerdict.NOW, DRAWN))
