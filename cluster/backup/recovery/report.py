@@ -18,7 +18,7 @@ IN_DOUBT = (
 )
 NO_DOUBT = (
     "At this node.feature_level nothing is in doubt, so resuming deletes a thing whose hold or keep is missing. To"
-    " prevent that, remove the setting, and restart the node before you resume."
+    " prevent that, remove the setting before you start the node."
 )
 NO_REPEATS = (
     " At node.feature_level {level}, clients cannot repeat their lost keeps, and a lost ticket is called gone. Unless"

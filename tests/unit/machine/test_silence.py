@@ -175,6 +175,8 @@ def test_i18_silent_holder_is_still_named_after_a_refusal():
     (before,), log = hosts.notices(), hosts.log
     log.one(NoteRefusal(log.at_ms, "default", "app", session_ids=(hosts.sessions[0][1],)))
     assert [(each.go_on, each.ends_ms) for each in hosts.notices()] == [(before.go_on, before.ends_ms)]
+    log.one(log.revoking(*hosts.lease_of("default", 0)))
+    assert hosts.notices() == []
 
 
 @pytest.mark.parametrize(("namespaces", "ttl_ms"), [(1, TTL_MS), (2, TTL_MS), (1, 10 * MINUTE_MS)])
