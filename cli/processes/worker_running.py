@@ -114,8 +114,9 @@ class RunningWorker:
 
         clean = partial(self._clean, root_check(self.root))
         if self.argv:
-            uses = partial(asyncio.to_thread, observe_uses, self.root)
-            await work(partial(clean, command.clean), observe=partial(self._observe, uses))
+            uses = partial(observe_uses, self.root)
+            observe = partial(self._observe, lambda task: asyncio.to_thread(uses, task))
+            await work(partial(clean, command.clean), observe=observe)
             return
         async with file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
             await work(partial(clean, files.clean), observe=partial(self._observe, files.observe), fences=True)
