@@ -8,7 +8,7 @@ from tools.measurements.figures import Table
 README = ROOT / "README.md"
 INTRODUCTION = "Three nodes and the client shared one machine. See [the method](docs/reference/measurements.md)."
 QUOTED = (
-    ("leases taken per second, with 64 single calls in flight", "etcd", "acquires a second, 64 in flight"),
+    ("leases taken per second, by 64 concurrent calls of one lease each", "etcd", "acquires a second, 64 in flight"),
     (
         "leases taken per second through our Python client, which batches calls",
         "etcd",
