@@ -89,7 +89,7 @@ async def _receive(program: Program, *, is_explicit: bool) -> None:
         if held is None:
             program.oracle.turned_away(ticket, error.message)
         raise
-    ticket.has_ended = lambda: program.stopped_ns < asked_ns
+    ticket.has_ended = lambda: max(program.stopped_ns, program.oracle.restored_ns) < asked_ns
 
 
 async def keep_found(program: Program) -> None:
