@@ -4,6 +4,7 @@ An answer counts when a node gives it, whether or not it arrives. A client gives
 """
 
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from typing import Any
 
 from grpc import aio
@@ -28,6 +29,7 @@ class Witness:
     def sent(self, request: Any) -> Callable[[Any], None]:
         """A client sends a request now. Returns what takes the node's response, or its error."""
         oracle, sent_ns = self._oracle, self._oracle.now_ns()
+        request = deepcopy(request)  # the client rewrites a batch for its next attempt, while this one is in flight
         for request_id in _acquires(request):
             oracle.attempted(request_id)
         match request:
