@@ -65,7 +65,8 @@ async def _sample_status(cluster: Cluster, node: Node, history: History, now_ns:
     if status is None:
         return False
     for each in status.nodes:
-        if each.id == node.id and each.role in ROLES:
+        # A node reads its role first and its clock last. After a new term in between, the clock is another leader's.
+        if each.id == node.id and each.role in ROLES and each.term == status.term:
             history.add(
                 StatusSample(
                     node=node.id,
