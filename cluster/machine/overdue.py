@@ -140,7 +140,8 @@ def silence_of(state: State, session_id: str) -> Silence | None:
         return None
     session = state.sessions[session_id]
     heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
-    if state.features.silence_waits and session_id in state.leases_by_session and lockouts.is_refused(state, session):
+    is_waiting = session_id in state.leases_by_session and session.deadline_ms > state.clock_ms + session.ttl_ms
+    if state.features.silence_waits and is_waiting and lockouts.is_refused(state, session):
         until_ms = session.deadline_ms  # a refusal does not end a wait that has begun
     if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None

@@ -160,6 +160,16 @@ def test_i18_status_names_a_holder_whose_stream_outlasts_the_wait():
     assert "while its stream stays open" in notice.description
 
 
+def test_refused_holder_whose_stream_renews_it_is_given_no_false_end():
+    hosts = Hosts(1)
+    hosts.cut(0)
+    hosts.run(2 * TTL_MS)
+    (before,), log = hosts.notices(), hosts.log
+    assert "while its stream stays open" in before.description
+    log.one(NoteRefusal(log.at_ms, "default", "app", session_ids=(hosts.sessions[0][1],)))
+    assert [each for each in log.machine.silences() if not each.has_stream] == []
+
+
 def test_i12_refused_holder_gets_its_hold_at_once():
     hosts = Hosts(1)
     log = hosts.log
