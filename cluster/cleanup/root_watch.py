@@ -8,6 +8,7 @@ Invariants:
   operator removes the file.
 - A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops,
   and none begins under a new leader before the first look at each root, unless that look hangs.
+- A root is read even if its handler cannot start, as when another root is missing. It is not written then.
 - A root has one writer. Another incarnation takes it over only once that has stopped.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
@@ -65,6 +66,9 @@ class _Root:
     """What this node knows of one root. Times include suspend."""
 
     file: ProgressFile
+    place: str
+    is_identified: bool = False
+    """Its handler has seen the id that `file` expects."""
     look: asyncio.Task[None] | None = None
     look_began_s: float = 0.0
     failure: str = ""
@@ -99,6 +103,8 @@ class RootWatch:
     def __post_init__(self) -> None:
         self._writer = secrets.token_hex(8)
         self._roots: dict[tuple[str, str], _Root] = {}
+        self._present_ids: dict[str, str] = {}
+        """By place. One counts while the handler tells no id."""
         self._first_index = 0
         """Of this node's leadership. No earlier leader of this log has applied that entry."""
         self._led_since_s = 0.0
@@ -146,8 +152,10 @@ class RootWatch:
         return [self._root(each) for each in self.registry.stores_of(found) if each.prefix]
 
     def _root(self, store: StoreRecord) -> _Root:
-        if (key := (store.prefix, store.id)) not in self._roots:
-            self._roots[key] = _Root(ProgressFile(store.prefix.removeprefix(f"{SCHEME}:"), store.id, self.cluster_id))
+        path, root_id = store.prefix.removeprefix(f"{SCHEME}:"), store.id or self._present_ids.get(store.place, "")
+        if (key := (path, root_id)) not in self._roots:
+            self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id), store.place)
+        self._roots[key].is_identified = root_id == store.id
         return self._roots[key]
 
     def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
@@ -190,6 +198,8 @@ class RootWatch:
     async def _compare(self, root: _Root) -> bool:
         """Read the file, and write it if the root is this cluster's. Return whether it is."""
         machine, first_index = self.machine, self._first_index
+        if not (root.is_identified and root.file.root_id):
+            self._present_ids[root.place] = await self.run_blocking(root.file.present_id)
         before, found = root.found, await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):
             return False
@@ -204,7 +214,7 @@ class RootWatch:
             if conflict != machine.root_conflict(root.key):
                 await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
             root.unlogged = None
-        if conflict or (found and not self._is_own(found) and quiet_s < STOPPED_AFTER_S):
+        if conflict or not root.is_identified or (found and not self._is_own(found) and quiet_s < STOPPED_AFTER_S):
             return False
         if self._still_leads(first_index):
             await self._write(root)

@@ -27,7 +27,13 @@ SLOW_ROOTS = """
 import sys, time
 if "garbagetruck.cluster.node" in sys.orig_argv:
     from garbagetruck.cluster.handlers.file.progress import ProgressFile
-    ProgressFile.read = lambda self, read=ProgressFile.read: time.sleep(7) or read(self)
+    ProgressFile.read = lambda self, read=ProgressFile.read: time.sleep(3) or read(self)
+"""
+HANDLERS_NEVER_START = """
+import sys
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    from garbagetruck.cluster.handlers.file.handler import FileHandler
+    FileHandler._examine_all = lambda self: open("/no/such/root")
 """
 
 
@@ -121,8 +127,9 @@ def test_i14_node_from_an_older_image_deletes_nothing(tmp_path, monkeypatch, cas
 
 
 @pytest.mark.long
-def test_i14_no_handler_begins_before_the_roots_are_read(tmp_path, monkeypatch):
-    """The image has a due cleanup of a worker, and the roots are slow to answer."""
+@pytest.mark.parametrize("fault", [SLOW_ROOTS, HANDLERS_NEVER_START], ids=["slow_roots", "handlers_never_start"])
+def test_i14_no_handler_begins_before_the_roots_are_read(tmp_path, monkeypatch, fault):
+    """The image has a due cleanup of a worker. A file handler does not start while one of its roots is missing."""
     node, image, cleaned = Lone(tmp_path / "node"), tmp_path / "image", tmp_path / "cleaned"
     with node.running("--bootstrap"):
         node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
@@ -134,12 +141,13 @@ def test_i14_no_handler_begins_before_the_roots_are_read(tmp_path, monkeypatch):
         until(lambda: node.progress()["index"] >= index)
     shutil.rmtree(node.plan.data_dir)
     image.rename(node.plan.data_dir)
-    (tmp_path / "sitecustomize.py").write_text(SLOW_ROOTS)
+    (tmp_path / "sitecustomize.py").write_text(fault)
+    remembered = node.progress()
     worker = Path(sys.executable).with_name("garbagetruck"), "worker", "worker", "--endpoints", str(node.plan.api)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with node.running(), running(*worker, "--", "touch", cleaned):
-        until(lambda: "is ahead" in node.why_disabled("worker"))
-    assert not cleaned.exists()
+        until(lambda: cleaned.exists() or "is ahead" in node.why_disabled("worker"))
+    assert (cleaned.exists(), node.progress()) == (False, remembered)
 
 
 @pytest.mark.long

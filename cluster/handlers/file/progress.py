@@ -44,7 +44,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ProgressFile:
-    """Methods raise `RootChangedError` unless the folder at `root` has the id `root_id`."""
+    """`read` and `write` raise `RootChangedError` unless the folder at `root` has the id `root_id`."""
 
     root: str
     root_id: str
@@ -53,6 +53,11 @@ class ProgressFile:
     @property
     def path(self) -> Path:
         return Path(self.root, f"{RESERVED_PREFIX}fence-progress-{self.cluster_id}")
+
+    def present_id(self) -> str:
+        """The id that the folder has now, whichever that is. Raises as `read_id` does."""
+        with closing(os.open(self.root, os.O_PATH | os.O_DIRECTORY)) as folder:
+            return read_id(self.root, folder)
 
     def read(self) -> Progress | None:
         """None if there is no such file. Raises `OSError`, and `ValueError` if it is damaged."""
