@@ -43,6 +43,7 @@ from garbagetruck.cluster.machine.outcomes import (
     TargetKept,
 )
 from garbagetruck.cluster.machine.resources import outcomes_so_far
+from tests.support.integrity import state_of
 
 Key = tuple[str, str]
 
@@ -104,8 +105,7 @@ class Promises:
             case RenewLeases(), LeasesRenewed():
                 self._note_renewal(clock_ms, asked, outcome)
             case RenewSessions(), SessionsRenewed():
-                for session_id, left_ms in zip(asked.session_ids, outcome.remaining_ms, strict=True):
-                    model.sessions[session_id].extend(clock_ms * NS_PER_MS, left_ms)
+                self._note_session_renewal(machine, asked, outcome)
             case CloseSession(), SessionClosed():
                 self._end(
                     clock_ms, asked, [each for each in model.by_lease.values() if each.session_id == asked.session_id]
@@ -165,6 +165,14 @@ class Promises:
         for lease_id, left_ms in zip(asked.lease_ids, outcome.remaining_ms, strict=True):
             if left_ms > 0:  # not `extend`: the new TTL may be shorter
                 self.model.by_lease[lease_id].lifetime.until_ns = (clock_ms + left_ms) * NS_PER_MS
+
+    def _note_session_renewal(self, machine: Machine, asked: RenewSessions, outcome: SessionsRenewed) -> None:
+        """No holder sees the answer to a stream's renewal. It includes the silence wait, which an operator may cut."""
+        sessions = state_of(machine).sessions
+        for session_id, left_ms in zip(asked.session_ids, outcome.remaining_ms, strict=True):
+            is_capped = asked.by_stream and session_id in sessions
+            promised_ms = min(left_ms, sessions[session_id].ttl_ms) if is_capped else left_ms
+            self.model.sessions[session_id].extend(machine.clock_ms * NS_PER_MS, promised_ms)
 
     def _note_release(self, clock_ms: int, asked: ReleaseLeases, outcome: LeasesReleased) -> None:
         refused = dict(outcome.refusals)
