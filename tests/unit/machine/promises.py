@@ -97,7 +97,7 @@ class Promises:
         self.unreported.clear()
         self.drawn.clear()
 
-    def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:  # noqa: C901 - a case for each
+    def note(self, machine: Machine, asked: Operation, outcome: Outcome) -> None:
         clock_ms, model = machine.clock_ms, self.model
         match asked, outcome:
             case AcquireLease(), LeaseGranted():
