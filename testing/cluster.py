@@ -113,6 +113,7 @@ class Cluster:
 
     async def advance_async(self, duration: Duration) -> None:
         """As `advance`, while the event loop goes on. Asynchronous functions of `handle` run on it."""
+        await asyncio.sleep(0)  # a worker whose task was just created has to be known by then
         await asyncio.to_thread(self._advance, duration, asyncio.get_running_loop())
 
     def _advance(self, duration: Duration, loop: asyncio.AbstractEventLoop | None) -> None:

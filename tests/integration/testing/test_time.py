@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 
 import pytest
@@ -181,6 +181,22 @@ def test_absent_worker_makes_a_dead_letter(cluster, truck):
     lease(truck, "a", cleanup="carts:path=a")
     cluster.advance("8d")
     assert truck.resources.get("a").state == "dead_letter"
+
+
+async def test_worker_whose_task_has_not_begun_is_awaited(cluster):
+    class AheadOfTheLoop(ThreadPoolExecutor):
+        def submit(self, *work):
+            wait([future := super().submit(*work)], timeout=0.5)
+            return future
+
+    deleted = []
+    async with garbagetruck.connect() as truck:
+        await truck.acquire("a", ttl=5, cleanup="carts:path=cart:1")
+        asyncio.get_running_loop().set_default_executor(AheadOfTheLoop())
+        worker = asyncio.create_task(truck.work("carts", lambda task: deleted.append(task.path)))
+        await cluster.advance_async("1h")
+        assert deleted == ["cart:1"]
+    await worker
 
 
 async def test_worker_is_awaited_after_an_outage(cluster):
