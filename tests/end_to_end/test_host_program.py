@@ -318,7 +318,11 @@ async def test_thousands_of_tickets_are_made_and_taken_at_once(truck):
 
 
 def output_of(source):
-    command = [sys.executable, "-c", "import ctypes, os, sys, time, garbagetruck\n" + textwrap.dedent(source)]
+    command = [
+        sys.executable,
+        "-c",
+        "import ctypes, os, sys, threading, time, garbagetruck\n" + textwrap.dedent(source),
+    ]
     environment = {name: value for name, value in os.environ.items() if name != "GRPC_ENABLE_FORK_SUPPORT"}
     ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
     assert ran.returncode == 0, ran.stderr
@@ -334,15 +338,17 @@ def test_only_a_slow_import_is_waited_for(truck, event, slow, told):
     out, _ = output_of(f"""
         from garbagetruck.client.connection import portal, process
         process.STUCK_S_MAX, process.CHECK_S, portal.CHECK_S = 1.0, 0.1, 0.1
+        (untold := threading.Lock()).acquire()
         class Stuck:
-            def __del__(self): time.sleep(3)
+            def __del__(self): untold.acquire(timeout=20)
         sys.addaudithook(lambda event, given: event == "{event}" and given[0] == "grpc._channel" and {slow})
         try:
             with garbagetruck.temp_file() as file:
-                "{event}" or process.PROCESS.thread.loop.call_soon_threadsafe(time.sleep, 3)
+                "{event}" or process.PROCESS.thread.loop.call_soon_threadsafe(untold.acquire, True, 20)
             print("done")
         except garbagetruck.OutcomeUnknown as error:
             print(error)
+        untold.release()
     """)
     assert told in out
 
