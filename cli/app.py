@@ -138,7 +138,7 @@ def _describe_argument(argument: Any) -> None:
     """Write `[PATH...]`, as the manual does. Newer versions of typer write `[[PATH]...]... <list[str]>`."""
     name = argument.metavar.strip("[].") + ("..." if argument.nargs == -1 else "")
     argument.get_usage_pieces = lambda _: [name if argument.required else f"[{name}]"]
-    argument.get_help_record = lambda _: (name, argument.help)
+    argument.get_help_record = lambda _: (name, argument.help or "")  # a newer click erases it in typer 0.20
 
 
 @contextmanager
