@@ -27,7 +27,7 @@ SLOW_ROOTS = """
 import sys, time
 if "garbagetruck.cluster.node" in sys.orig_argv:
     from garbagetruck.cluster.handlers.file.progress import ProgressFile
-    ProgressFile.read = lambda self, read=ProgressFile.read: time.sleep(3) or read(self)
+    ProgressFile.read = lambda self, read=ProgressFile.read: time.sleep(7) or read(self)
 """
 HANDLERS_NEVER_START = """
 import sys
