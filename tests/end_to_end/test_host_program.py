@@ -330,27 +330,35 @@ def output_of(source):
 
 
 @pytest.mark.parametrize(
-    ("event", "slow", "told"),
-    [("import", "time.sleep(2)", "done"), ("import", "Stuck()", "stuck in a finalizer"), ("", "0", "thread is stuck")],
+    ("call", "told"),
+    [
+        ("__import__, 'slow'", "done"),
+        ("__import__, 'finalizing'", "stuck in a finalizer"),
+        ("untold.acquire, True, 20", "thread is stuck"),
+    ],
+    ids=["import", "finalizer in an import", "finalizer in C"],
 )
-def test_only_a_slow_import_is_waited_for(truck, event, slow, told):
-    """The last case blocks the thread without a frame of the program, as a finalizer in C does."""
+def test_only_a_slow_import_is_waited_for(truck, tmp_path, call, told):
+    """The client's thread makes the call just before the block ends. The last one has no frame of the program."""
+    (tmp_path / "slow.py").write_text("import time; time.sleep(2); print('imported')")
+    (tmp_path / "finalizing.py").write_text("import __main__; __main__.Stuck()")
     out, _ = output_of(f"""
         from garbagetruck.client.connection import portal, process
-        process.STUCK_S_MAX, process.CHECK_S, portal.CHECK_S = 1.0, 0.1, 0.1
+        sys.path.append({str(tmp_path)!r})
         (untold := threading.Lock()).acquire()
         class Stuck:
             def __del__(self): untold.acquire(timeout=20)
-        sys.addaudithook(lambda event, given: event == "{event}" and given[0] == "grpc._channel" and {slow})
         try:
             with garbagetruck.temp_file() as file:
-                "{event}" or process.PROCESS.thread.loop.call_soon_threadsafe(untold.acquire, True, 20)
+                process.STUCK_S_MAX, process.CHECK_S, portal.CHECK_S = 1.0, 0.1, 0.1
+                process.PROCESS.thread.loop.call_soon_threadsafe({call})
             print("done")
         except garbagetruck.OutcomeUnknown as error:
             print(error)
         untold.release()
     """)
     assert told in out
+    assert out.startswith("imported") == (told == "done")
 
 
 def test_i17_fork_from_c_is_refused_and_harms_nobody(truck):
