@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
 from garbagetruck.base.forking import grpc, small_stack_for_poller
@@ -18,6 +19,9 @@ from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.world import World
 from garbagetruck.v1 import header_pb2
+
+if TYPE_CHECKING:
+    from grpc.aio import Channel
 
 ENDPOINTS_MAX = 32
 """How many endpoints are known at once, learned ones included; leaders beyond that are not learned."""
@@ -96,7 +100,7 @@ class Endpoint:
     """One node, as this client reaches it."""
 
     address: str
-    channel: "grpc.aio.Channel"
+    channel: "Channel"  # Python 3.15 would load gRPC to look up `grpc.aio.Channel`
     stubs: Stubs
     number: int = field(default_factory=itertools.count().__next__)
     """Tells channels apart without keeping them alive."""

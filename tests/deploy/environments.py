@@ -23,7 +23,7 @@ SUITES = {
     "command-line": "unit/cli/test_every_command.py unit/cli/test_exits.py unit/cli/test_config.py"
     " unit/cli/test_render.py unit/cli/test_bench.py unit/cli/test_tls.py unit/cli/test_trash.py",
     "clients": "unit/client end_to_end/test_three_nodes.py end_to_end/test_security.py end_to_end/test_holders.py"
-    " end_to_end/test_host_program.py",
+    " end_to_end/test_host_program.py unit/base/test_forking.py",
     "handlers": "integration/cleanup/test_grpc_handler.py integration/cleanup/test_http_handler.py"
     " integration/cleanup/test_kubernetes_answers.py integration/cleanup/test_s3_answers.py"
     " integration/cleanup/test_http_security.py integration/cleanup/test_s3_accounts.py"
