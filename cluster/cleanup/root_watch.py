@@ -8,7 +8,8 @@ Invariants:
   operator removes the file.
 - A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops,
   and none begins under a new leader before the first look at each root, unless that look hangs.
-- A root is read even if its handler cannot start, as when another root is missing. It is not written then.
+- A root is read even if its handler cannot start, as when another root is missing. It is then written only if it
+  is this incarnation's already.
 - A root has one writer. Another incarnation takes it over only once that has stopped.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
@@ -68,7 +69,7 @@ class _Root:
     file: ProgressFile
     place: str
     is_identified: bool = False
-    """Its handler has seen the id that `file` expects."""
+    """A handler on this node has seen the id that `file` expects."""
     look: asyncio.Task[None] | None = None
     look_began_s: float = 0.0
     failure: str = ""
@@ -78,8 +79,6 @@ class _Root:
     found: Progress | None = None
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
-    unlogged: RootConflict | None = None
-    """A conflict that the log lacks, as below feature level 11."""
 
     @property
     def key(self) -> str:
@@ -105,6 +104,8 @@ class RootWatch:
         self._roots: dict[tuple[str, str], _Root] = {}
         self._present_ids: dict[str, str] = {}
         """By place. One counts while the handler tells no id."""
+        self._unlogged: dict[str, RootConflict | None] = {}
+        """Conflicts that the log lacks, as below feature level 11. By key, since a root's path can change."""
         self._first_index = 0
         """Of this node's leadership. No earlier leader of this log has applied that entry."""
         self._led_since_s = 0.0
@@ -155,7 +156,7 @@ class RootWatch:
         path, root_id = store.prefix.removeprefix(f"{SCHEME}:"), store.id or self._present_ids.get(store.place, "")
         if (key := (path, root_id)) not in self._roots:
             self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id), store.place)
-        self._roots[key].is_identified = root_id == store.id
+        self._roots[key].is_identified |= root_id == store.id
         return self._roots[key]
 
     def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
@@ -173,7 +174,8 @@ class RootWatch:
         return root.failure
 
     def _conflict(self, root: _Root) -> RootConflict | None:
-        return self.machine.root_conflict(root.key) or (root.unlogged if self.leadership.leading else None)
+        unlogged = self._unlogged.get(root.key) if self.leadership.leading else None
+        return self.machine.root_conflict(root.key) or unlogged
 
     async def _look(self, root: _Root) -> None:
         failure, is_clear, first_index = "", False, self._first_index
@@ -198,8 +200,7 @@ class RootWatch:
     async def _compare(self, root: _Root) -> bool:
         """Read the file, and write it if the root is this cluster's. Return whether it is."""
         machine, first_index = self.machine, self._first_index
-        if not (root.is_identified and root.file.root_id):
-            self._present_ids[root.place] = await self.run_blocking(root.file.present_id)
+        self._present_ids[root.place] = await self.run_blocking(root.file.present_id)
         before, found = root.found, await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):
             return False
@@ -209,12 +210,13 @@ class RootWatch:
         conflict = None if found is None else self._judge(root, found, before, quiet_s)
         if conflict != self._conflict(root):
             await self.leadership.confirm()  # a successor may have written the file
-        root.unlogged = conflict
+        self._unlogged[root.key] = conflict
         if machine.features.root_conflicts:
             if conflict != machine.root_conflict(root.key):
                 await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
-            root.unlogged = None
-        if conflict or not root.is_identified or (found and not self._is_own(found) and quiet_s < STOPPED_AFTER_S):
+            self._unlogged[root.key] = None
+        may_take_over = root.is_identified and (found is None or quiet_s >= STOPPED_AFTER_S)
+        if conflict or not (may_take_over or (found and self._is_own(found))):
             return False
         if self._still_leads(first_index):
             await self._write(root)

@@ -35,15 +35,35 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
     from garbagetruck.cluster.handlers.file.handler import FileHandler
     FileHandler._examine_all = lambda self: open("/no/such/root")
 """
+LATE_START = """
+import pathlib, sys, time
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    from garbagetruck.cluster.handlers.file.handler import FileHandler
+    from garbagetruck.cluster.handlers.file.progress import ProgressFile
+    folder = pathlib.Path("{folder}")
+
+    def resolve_all(self, resolve_all=FileHandler._resolve_all):
+        while not (folder / "start").exists():
+            time.sleep(0.1)
+        return resolve_all(self)
+
+    def read(self, read=ProgressFile.read):
+        if self.root == str(folder / "disk"):
+            time.sleep(5)
+            (folder / "answered").touch()
+        return read(self)
+
+    FileHandler._resolve_all, ProgressFile.read = resolve_all, read
+"""
 
 
 class Lone:
     """A cluster of one node, whose handler `shared` has a root outside its folder."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, more_handlers=""):
         self.root, handlers = folder.with_name("root"), folder.with_suffix(".toml")
         self.root.mkdir(exist_ok=True)
-        handlers.write_text(f'[handlers.shared]\nkind = "file"\nroots = ["{self.root}"]\n')
+        handlers.write_text(f'[handlers.shared]\nkind = "file"\nroots = ["{self.root}"]\n{more_handlers}')
         self.plan = lay_out_one_node(folder, handlers)
         self.line = Line(SimpleNamespace(endpoints=str(self.plan.api)))
         self.file = ProgressFile(str(self.root), "", "tests").path
@@ -148,6 +168,52 @@ def test_i14_no_handler_begins_before_the_roots_are_read(tmp_path, monkeypatch, 
     with node.running(), running(*worker, "--", "touch", cleaned):
         until(lambda: cleaned.exists() or "is ahead" in node.why_disabled("worker"))
     assert (cleaned.exists(), node.progress()) == (False, remembered)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shares_a_root", [False, True])
+def test_i14_root_is_written_although_another_root_is_missing(tmp_path, shares_a_root):
+    """The handler `pair` cannot start, because of its second root."""
+    first, second = tmp_path / ("root" if shares_a_root else "first"), tmp_path / "second"
+    first.mkdir()
+    second.mkdir()
+    node = Lone(tmp_path / "node", f'[handlers.pair]\nkind = "file"\nroots = ["{first}", "{second}"]\n')
+    node.file = first / node.file.name
+    with node.running("--bootstrap"):
+        until(node.file.exists)
+    shutil.rmtree(second)
+    with node.running():
+        node.cleans("new")
+        index = node.applied()
+        until(lambda: node.progress()["index"] >= index)
+        assert str(second) in node.why_disabled("pair")
+
+
+@pytest.mark.long
+def test_i14_conflict_outside_the_log_outlasts_the_start_of_its_handler(tmp_path, monkeypatch):
+    """The root is behind a link, so its path changes when the handler starts. From then on it is slow to answer."""
+    monkeypatch.setenv("GARBAGETRUCK_NODE_FEATURE_LEVEL", "10")
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "root").symlink_to(tmp_path / "disk")
+    node, image, answered = Lone(tmp_path / "node"), tmp_path / "image", tmp_path / "answered"
+    with node.running("--bootstrap"):
+        until(node.file.exists)
+    shutil.copytree(node.plan.data_dir, image)
+    with node.running():
+        node.lease("lost")
+        index = node.applied()
+        until(lambda: node.progress()["index"] >= index)
+    shutil.rmtree(node.plan.data_dir)
+    image.rename(node.plan.data_dir)
+    (tmp_path / "node/files" / node.file.name).unlink()  # or the node's own root would show the conflict
+    (tmp_path / "sitecustomize.py").write_text(LATE_START.format(folder=tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with node.running():
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+        assert str(node.root) in node.why_disabled("worker")
+        (tmp_path / "start").touch()
+        until(lambda: answered.exists() or "is ahead" not in node.why_disabled("worker"))
+        assert answered.exists(), "the conflict was forgotten"
 
 
 @pytest.mark.long
