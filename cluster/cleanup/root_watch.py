@@ -7,9 +7,9 @@ Invariants:
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
   operator removes the file.
 - A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops,
-  and none begins under a new leader before the first look at each root, unless that look hangs.
+  and none begins while this leader has yet to look at a root, unless that look hangs.
 - A root is read even if its handler cannot start, as when another root is missing. It is then written only if it
-  is this incarnation's already.
+  is recorded, or is this incarnation's already.
 - A root has one writer. Another incarnation takes it over only once that has stopped.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
@@ -18,7 +18,7 @@ Must not know: how the file is read and written (`handlers/file/progress.py`).
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -62,20 +62,19 @@ PROBLEMS = {
 _log = structlog.get_logger(__name__)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Root:
     """What this node knows of one root. Times include suspend."""
 
     file: ProgressFile
-    place: str
     is_identified: bool = False
-    """A handler on this node has seen the id that `file` expects."""
+    """The id that `file` expects is recorded for this place, or a handler on this node has seen it."""
     look: asyncio.Task[None] | None = None
     look_began_s: float = 0.0
     failure: str = ""
     is_written: bool = True
     is_judged: bool = False
-    """Under this leadership."""
+    """Under this leadership, and since its path last had this id."""
     found: Progress | None = None
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
@@ -103,18 +102,17 @@ class RootWatch:
         self._writer = secrets.token_hex(8)
         self._roots: dict[tuple[str, str], _Root] = {}
         self._present_ids: dict[str, str] = {}
-        """By place. One counts while the handler tells no id."""
+        """By path. One counts while the handler tells no id."""
         self._unlogged: dict[str, RootConflict | None] = {}
         """Conflicts that the log lacks, as below feature level 11. By key, since a root's path can change."""
         self._first_index = 0
         """Of this node's leadership. No earlier leader of this log has applied that entry."""
-        self._led_since_s = 0.0
         self._are_roots_judged = False
         self._wake = asyncio.Event()
 
     def started_leading(self, epoch: int) -> None:
         del epoch
-        self._first_index, self._led_since_s = self.applied_index(), self._now_s()
+        self._first_index = self.applied_index()
         self._wake.set()
 
     def stopped_leading(self, epoch: int) -> None:
@@ -133,11 +131,13 @@ class RootWatch:
         async with asyncio.TaskGroup() as looks:
             while True:
                 self._wake.clear()
-                roots = [(name, each) for name in self.registry.names for each in self._roots_of(name)]
+                roots = self._configured()
+                for gone in {*self._roots.values()} - {each for _, each in roots}:
+                    gone.is_judged = False
                 self.registry.take_root_problems(self._problems(roots))
-                if self.leadership.leading and not self._are_roots_judged:
-                    is_late = self._now_s() > self._led_since_s + LOOK_S_MAX
-                    self._are_roots_judged = is_late or all(each.is_judged for _, each in roots)
+                are_judged = self.leadership.leading and all(each.is_judged or self._hangs(each) for _, each in roots)
+                if are_judged != self._are_roots_judged:
+                    self._are_roots_judged = are_judged
                     self.registry.on_enabled()
                 for _, root in roots:
                     if self.leadership.leading and (root.look is None or root.look.done()):
@@ -146,17 +146,22 @@ class RootWatch:
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await self._wake.wait()
 
+    def _configured(self) -> list[tuple[str, _Root]]:
+        return [(name, each) for name in self.registry.names for each in self._roots_of(name)]
+
     def _roots_of(self, handler: str) -> list[_Root]:
         found = self.registry.find(handler)
         if found is None or not found.built_in or found.settings.kind != SCHEME:
             return []
-        return [self._root(each) for each in self.registry.stores_of(found) if each.prefix]
+        row = self.machine.stores().get(handler)
+        return [self._root(each, row.stores if row else ()) for each in self.registry.stores_of(found) if each.prefix]
 
-    def _root(self, store: StoreRecord) -> _Root:
-        path, root_id = store.prefix.removeprefix(f"{SCHEME}:"), store.id or self._present_ids.get(store.place, "")
-        if (key := (path, root_id)) not in self._roots:
-            self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id), store.place)
-        self._roots[key].is_identified |= root_id == store.id
+    def _root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
+        path = store.prefix.removeprefix(f"{SCHEME}:")
+        if (key := (path, root_id := store.id or self._present_ids.get(path, ""))) not in self._roots:
+            self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id))
+        ids = {each.id for each in (store, *recorded) if each.place == store.place}
+        self._roots[key].is_identified |= root_id in ids
         return self._roots[key]
 
     def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
@@ -169,9 +174,10 @@ class RootWatch:
     def _problem(self, root: _Root) -> str:
         if known := self._conflict(root):
             return PROBLEMS[known.kind].format(root=root.file.root, file=root.file.path, incarnation=known.incarnation)
-        if root.look and not root.look.done() and self._now_s() > root.look_began_s + LOOK_S_MAX:
-            return f"{root.file.path} has not answered for {LOOK_S_MAX:.0f} s"
-        return root.failure
+        return f"{root.file.path} has not answered for {LOOK_S_MAX:.0f} s" if self._hangs(root) else root.failure
+
+    def _hangs(self, root: _Root) -> bool:
+        return root.look is not None and not root.look.done() and self._now_s() > root.look_began_s + LOOK_S_MAX
 
     def _conflict(self, root: _Root) -> RootConflict | None:
         unlogged = self._unlogged.get(root.key) if self.leadership.leading else None
@@ -200,14 +206,16 @@ class RootWatch:
     async def _compare(self, root: _Root) -> bool:
         """Read the file, and write it if the root is this cluster's. Return whether it is."""
         machine, first_index = self.machine, self._first_index
-        self._present_ids[root.place] = await self.run_blocking(root.file.present_id)
+        self._present_ids[root.file.root] = await self.run_blocking(root.file.present_id)
         before, found = root.found, await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):
             return False
         if found != before:
             root.found, root.found_since_s = found, self._now_s()
         quiet_s = root.look_began_s - root.found_since_s
-        conflict = None if found is None else self._judge(root, found, before, quiet_s)
+        has_file = any(each.found for _, each in self._configured() if each.key == root.key)  # a copy has the same key
+        known = self._conflict(root) if has_file else None
+        conflict = known if found is None else self._judge(root, found, before, quiet_s)
         if conflict != self._conflict(root):
             await self.leadership.confirm()  # a successor may have written the file
         self._unlogged[root.key] = conflict

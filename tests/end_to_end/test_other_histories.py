@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 import sys
+import time
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 import garbagetruck
+from garbagetruck.cluster.cleanup.root_watch import LOOK_EVERY_S
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, lay_out_one_node, ready_node
@@ -54,6 +56,17 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
         return read(self)
 
     FileHandler._resolve_all, ProgressFile.read = resolve_all, read
+"""
+SLOW_WITHOUT_ID = """
+import os, sys, time
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    from garbagetruck.cluster.handlers.file.progress import ProgressFile
+
+    def read(self, read=ProgressFile.read):
+        time.sleep(0 if os.path.exists(self.root + "/.garbagetruck-fence-id") else 3)
+        return read(self)
+
+    ProgressFile.read = read
 """
 
 
@@ -186,6 +199,75 @@ def test_i14_root_is_written_although_another_root_is_missing(tmp_path, shares_a
         node.cleans("new")
         index = node.applied()
         until(lambda: node.progress()["index"] >= index)
+        assert str(second) in node.why_disabled("pair")
+
+
+def with_pair(tmp_path):
+    """A node whose handler `pair` has two roots. Without the second, it cannot start."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    second.mkdir()
+    node = Lone(tmp_path / "node", f'[handlers.pair]\nkind = "file"\nroots = ["{first}", "{second}"]\n')
+    node.file = first / node.file.name
+    return node, first, second
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["copied", "copied_at_level_10", "respelled", "id_removed"])
+def test_i14_cleanups_stay_stopped_while_the_roots_change(tmp_path, monkeypatch, change):
+    """Only the root `first` shows that the keep of a worker's thing is lost."""
+    if change == "copied_at_level_10":
+        monkeypatch.setenv("GARBAGETRUCK_NODE_FEATURE_LEVEL", "10")
+    node, first, second = with_pair(tmp_path)
+    image, cleaned, link = tmp_path / "image", tmp_path / "cleaned", tmp_path / "link"
+    with node.running("--bootstrap"):
+        node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
+        until(lambda: node.line.json("cleanup get due")["state"] == "due")
+    shutil.copytree(node.plan.data_dir, image)
+    with node.running():
+        node.line("lease release --keep-resource", node.line.name("lease acquire due --ttl 1h --existing"))
+        index = node.applied()
+        until(lambda: node.progress()["index"] >= index)
+    shutil.rmtree(node.plan.data_dir)
+    image.rename(node.plan.data_dir)
+    shutil.rmtree(second)
+    for root in (node.root, tmp_path / "node/files"):
+        (root / node.file.name).unlink()
+    handlers = tmp_path / "node/copy-of-node.toml"
+    if change.startswith("copied"):
+        shutil.copytree(first, tmp_path / "copy", ignore=shutil.ignore_patterns(node.file.name))
+        handlers.write_text(handlers.read_text().replace(f'"{second}"', f'"{tmp_path}/copy", "{second}"'))
+    (tmp_path / "sitecustomize.py").write_text(SLOW_WITHOUT_ID)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    worker = Path(sys.executable).with_name("garbagetruck"), "worker", "worker", "--endpoints", str(node.plan.api)
+
+    def is_ahead(root):
+        return cleaned.exists() or f"{root} is ahead" in node.why_disabled("worker")
+
+    with node.running(), running(*worker, "--", "touch", cleaned):
+        until(lambda: is_ahead(first))
+        if change == "respelled":
+            link.symlink_to(first)
+            handlers.write_text(handlers.read_text().replace(f'"{first}"', f'"{link}"'))
+            until(lambda: "handlers_taken" in node.plan.log.read_text())
+        elif change == "id_removed":
+            (first / ".garbagetruck-fence-id").unlink()
+        watched_until_s = time.monotonic() + 2 * LOOK_EVERY_S + 5  # the slow look, and more than two others
+        until(lambda: cleaned.exists() or time.monotonic() > watched_until_s)
+        until(lambda: is_ahead(""))
+    assert not cleaned.exists()
+
+
+@pytest.mark.long
+def test_i14_recorded_root_gets_a_file_although_another_root_is_missing(tmp_path):
+    node, _, second = with_pair(tmp_path)
+    with node.running("--bootstrap"):
+        node.line("lease acquire used --ttl 1h --cleanup", f"pair:path={tmp_path}/first/used")
+        until(lambda: "stores_recorded" in node.plan.log.read_text())
+    shutil.rmtree(second)
+    node.file.unlink(missing_ok=True)
+    with node.running():
+        until(node.file.exists)
         assert str(second) in node.why_disabled("pair")
 
 
