@@ -86,7 +86,7 @@ def verify_checksum(path: Path, content: object, checksum: str) -> None:
 # -- The founding ------------------------------------------------------------------------------------------------------
 
 
-class Founding(msgspec.Struct, frozen=True):
+class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The voters before the log's first entry. Later edits of the node's configuration do not affect them.
 
     It is stored before the journal is created. Only `origin` and `refuted_by` are added later, each once.

@@ -62,6 +62,15 @@ def test_bit_flip_is_refused_or_harmless(
     assert len(refused) > len(content) // 2
 
 
+def test_damaged_name_of_the_checksum_is_refused(tmp_path: Path) -> None:
+    """The file would count as one without a checksum, and later damage would go unnoticed."""
+    write_founding(tmp_path)
+    path = tmp_path / "founding.json"
+    path.write_text(path.read_text().replace("checksum", "checksul"))
+    with pytest.raises(JournalDamaged, match="checksul"):
+        read_founding(tmp_path)
+
+
 def test_files_without_checksums_are_accepted(tmp_path: Path) -> None:
     (tmp_path / "founding.json").write_text('{"voters": ["n1", "n2"], "is_founder": true}')
     (tmp_path / "peers.json").write_text('{"n2": "d2"}')
