@@ -9,8 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
-from typing_extensions import override
-
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.ending import Ending
 from garbagetruck.chaos.simulator.faults import OF_THE_CLUSTER, ClusterFaults
@@ -254,21 +252,12 @@ class Simulation:
         return Result(world.seed, verdict, tuple(world.failures), tuple(world.history), summary)
 
 
-class _History(logging.Handler):
-    def __init__(self, world: World) -> None:
-        super().__init__(logging.WARNING)
-        self._world = world
-
-    @override
-    def emit(self, record: logging.LogRecord) -> None:
-        self._world.note(f"a client logs: {record.getMessage()}")
-
-
 @contextmanager
 def _logging_to(world: World) -> Iterator[None]:
     """Write the clients' warnings into the history."""
     logger = logging.getLogger("garbagetruck.client")
-    with mock.patch.object(logger, "handlers", [_History(world)]), mock.patch.object(logger, "propagate", new=False):
+    handler = mock.Mock(level=logging.WARNING, handle=lambda each: world.note(f"a client logs: {each.getMessage()}"))
+    with mock.patch.object(logger, "handlers", [handler]), mock.patch.object(logger, "propagate", new=False):
         yield
 
 

@@ -178,8 +178,6 @@ class ApplicationOracle:
         self._removed_by.clear()
         for each in (*self.confirmations, *self.erasures):
             each.may_be_undone |= each.answered_ns > backup_ns
-            if any(_within(thing, self.names.keys() - {thing}) for thing in each.things):
-                each.outlasts_restore = lambda: False  # its folder may have a resource again, which refuses the repeat
         for ticket in self.tickets:
             ticket.is_lost = ticket.answered_ns > backup_ns
             if not ticket.is_lost:  # the backup may lack its end

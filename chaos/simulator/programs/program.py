@@ -257,7 +257,7 @@ class Program:
                     yield lease
                 if keep:
                     intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
-                    intent.outlasts_restore = lambda: self._repeats(session, asked_ns)
+                    intent.outlasts_restore = lambda: self.repeats(resource, asked_ns) and not session.lost.is_set()
                     oracle.confirmations.append(intent)
         except LeaseLost:
             if intent in oracle.confirmations and not intent.may_be_undone:
@@ -273,9 +273,10 @@ class Program:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.confirmed(intent, world.now_ns)
 
-    def _repeats(self, session: Session, since_ns: int) -> bool:
-        """Whether the session lives on undisturbed, so that it can repeat its keeps after a restore."""
-        return self.troubled_until_ns < since_ns and not session.lost.is_set()
+    def repeats(self, name: str, since_ns: int) -> bool:
+        """Whether it lives on undisturbed, and so repeats a keep after a restore, unless it warns that it cannot."""
+        warning = f"a restore may have lost the keep of {name!r}"
+        return self.troubled_until_ns < since_ns and not any(warning in line for line in self._world.history)
 
     @contextmanager
     def running(self, block: Block, name: str) -> Iterator[None]:

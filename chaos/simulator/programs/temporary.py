@@ -156,7 +156,7 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
     intent = Intent(lease.resource if lease else str(held), block.things, sent_ns, renews=not lease)
     if lease:
         intent.outlasts_restore = lambda: (
-            program.troubled_until_ns < sent_ns or (is_maker and lease.generation in oracle.lost_tokens)
+            program.repeats(intent.name, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
         )
     oracle.confirmations.append(intent)
     try:
