@@ -5,7 +5,7 @@ Invariants:
 - A cleanup begins only soon after this leader has read the `Progress` of all its handler's roots.
 - Only a leader judges, once a majority has confirmed it. So neither a lagging nor a deposed node raises an alarm.
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
-  operator removes the file.
+  operator removes the file from the root and from each copy of it.
 - A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops,
   and none begins while this leader has yet to look at a root, unless that look hangs.
 - A root is read even if its handler cannot start, as when another root is missing. It is then written only if it
@@ -213,8 +213,8 @@ class RootWatch:
         if found != before:
             root.found, root.found_since_s = found, self._now_s()
         quiet_s = root.look_began_s - root.found_since_s
-        has_file = any(each.found for _, each in self._configured() if each.key == root.key)  # a copy has the same key
-        known = self._conflict(root) if has_file else None
+        copies = (each for _, each in self._configured() if each.key == root.key)
+        known = self._conflict(root) if any(each.found or not each.is_judged for each in copies) else None
         conflict = known if found is None else self._judge(root, found, before, quiet_s)
         if conflict != self._conflict(root):
             await self.leadership.confirm()  # a successor may have written the file

@@ -57,6 +57,19 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
 
     FileHandler._resolve_all, ProgressFile.read = resolve_all, read
 """
+SLOW_ROOT = """
+import pathlib, sys, time
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    from garbagetruck.cluster.handlers.file.progress import ProgressFile
+
+    def read(self, read=ProgressFile.read):
+        if self.root == "{root}":
+            time.sleep(5)
+            pathlib.Path("{answered}").touch()
+        return read(self)
+
+    ProgressFile.read = read
+"""
 SLOW_WITHOUT_ID = """
 import os, sys, time
 if "garbagetruck.cluster.node" in sys.orig_argv:
@@ -256,6 +269,14 @@ def test_i14_cleanups_stay_stopped_while_the_roots_change(tmp_path, monkeypatch,
         until(lambda: cleaned.exists() or time.monotonic() > watched_until_s)
         until(lambda: is_ahead(""))
     assert not cleaned.exists()
+
+    if change == "copied":  # the copy answers first, and must not end the conflict that the log has by now
+        (tmp_path / "sitecustomize.py").write_text(SLOW_ROOT.format(root=first, answered=tmp_path / "answered"))
+        with node.running():
+            until(lambda: is_ahead(""))
+            until(lambda: (tmp_path / "answered").exists() or not is_ahead(""))
+            assert "cleanup_handler_enabled" not in node.plan.log.read_text()
+            assert is_ahead("")
 
 
 @pytest.mark.long
