@@ -20,7 +20,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import PeerStatus, PeerUnreachable
-from garbagetruck.cluster.machine.machine import Applied, Machine
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.operations import RecordStores
 from garbagetruck.cluster.machine.outcomes import Refused
@@ -85,12 +85,7 @@ class StoreWatch(ApplyListener):
                     await self._changed.wait()
 
     @override
-    def on_applied(self, applied: Applied) -> None:
-        """`on_progress` would be too late: a call that has waited for this entry runs first."""
-        self.on_restored()
-
-    @override
-    def on_restored(self) -> None:
+    def on_changed(self) -> None:
         if self._compared != (self._machine.features.stores, *self._machine.stores().values()):
             self.compare()
 

@@ -597,6 +597,9 @@ class LogMetrics:
     def on_restored(self) -> None:
         """Other nodes have counted what the snapshot covers."""
 
+    def on_changed(self) -> None:
+        """No caller waits for a metric."""
+
     def on_progress(self) -> None:
         """Count new events. Those that are replayed before the node is first ready do not count."""
         machine = self._machine

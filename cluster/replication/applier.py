@@ -29,7 +29,7 @@ from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
 
 SLICE_NS_MAX = 10 * NS_PER_MS
 """How long entries are applied before the loop gets a turn. One entry's own time comes on top."""
-_NOTICES = ("on_applied", "on_restored", "on_progress", "on_status")
+_NOTICES = ("on_applied", "on_restored", "on_changed", "on_progress", "on_status")
 
 _log = structlog.get_logger(__name__)
 
@@ -43,6 +43,10 @@ class ApplyListener(Protocol):
 
     def on_restored(self) -> None:
         """A snapshot replaced the state. The entries that it covers are not reported."""
+        return
+
+    def on_changed(self) -> None:
+        """A slice or a snapshot was applied, and no caller has run yet. Update here what callers rely on."""
         return
 
     def on_progress(self) -> None:
@@ -241,6 +245,7 @@ class Applier(LogListener):
             self.on_fatal(error)
 
     def _wake(self, *, events: bool) -> None:
+        self._notify("on_changed")
         for future, index in self._waiters.items():
             if index <= self._applied_index and not future.done():
                 future.set_result(None)

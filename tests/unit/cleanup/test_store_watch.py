@@ -1,9 +1,10 @@
 """A call that has waited for its node to catch up derives its targets from the current record of stores (I14, I16)."""
 
 import asyncio
-import time
 
 import pytest
+from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
@@ -18,6 +19,9 @@ from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver
 from tests.unit.cleanup.fakes import ProbeHandler
 
+SETTINGS = HandlerSettings(name="probe", kind="probe", options={})
+BEFORE = StoreRecord("files", "/old", "probe:/old", "", "", "probe:/old")
+
 
 class Moved(ProbeHandler):
     def list_stores(self):
@@ -27,24 +31,46 @@ class Moved(ProbeHandler):
         return f"probe:/new/{parameters['name']}"
 
 
+def starting_node():
+    machine = Machine()
+    registry = HandlerRegistry([Registered(SETTINGS, Moved(), built_in=True)])
+    applier = Applier(machine=machine, monotonic_ns=lambda: 0, on_fatal=pytest.fail, meter=float, skip={})
+    applier.listen(StoreWatch(registry=registry, machine=machine, peers=None, leading=None, queue=None, on_spelled=len))
+    return registry, applier
+
+
+def log_of(*stores):
+    log = MachineDriver().begin()
+    for revision, each in enumerate(stores, start=1):
+        log.one(RecordStores(log.at_ms, "", "", (HandlerStores("probe", (each,), revision),)))
+    return log
+
+
+def replay(log, applier):
+    applier.on_entries([Entry(index, each) for index, each in enumerate(log.payloads, start=1)], len(log.payloads))
+
+
 @pytest.mark.parametrize("source", ["entries", "snapshot"])
 async def test_i14_call_that_waited_for_the_record_knows_of_the_move(source):
-    log, machine = MachineDriver().begin(), Machine()
-    before = StoreRecord("files", "/old", "probe:/old", "", "", "probe:/old")
-    log.one(RecordStores(log.at_ms, "", "", (HandlerStores("probe", (before,), 1),)))
-    last = len(log.payloads)
-    registry = HandlerRegistry([Registered(HandlerSettings(name="probe", kind="probe", options={}), Moved(), True)])
-    applier = Applier(machine=machine, monotonic_ns=time.monotonic_ns, on_fatal=pytest.fail, meter=float, skip={})
-    applier.listen(StoreWatch(registry=registry, machine=machine, peers=None, leading=None, queue=None, on_spelled=len))
+    log, (registry, applier) = log_of(BEFORE), starting_node()
 
     async def call():
-        await applier.wait_applied(last)
+        await applier.wait_applied(len(log.payloads))
         return registry.complete("probe", {"name": "kept"}).target
 
     waiting = asyncio.create_task(call())
     await asyncio.sleep(0)
     if source == "entries":
-        applier.on_entries([Entry(index, each) for index, each in enumerate(log.payloads, start=1)], last)
+        replay(log, applier)
     else:
-        applier.on_restored(state_of(restored(log.machine)), last)
+        applier.on_restored(state_of(restored(log.machine)), len(log.payloads))
     assert await waiting == "probe:/old/kept"
+
+
+async def test_replay_of_an_accepted_move_logs_no_error():
+    registry, applier = starting_node()
+    (moved,) = registry.sights["probe"]
+    with capture_logs() as logged:
+        replay(log_of(BEFORE, replace(moved, spelling=BEFORE.spelling)), applier)
+    assert registry.is_recorded("probe")
+    assert logged == []

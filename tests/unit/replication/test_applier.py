@@ -93,7 +93,7 @@ async def test_empty_entries_count_after_earlier_ones() -> None:
     assert rig.applier.applied_index == 31
 
 
-async def test_waiter_is_answered_before_listeners() -> None:
+async def test_waiter_is_answered_between_the_two_notices() -> None:
     rig = Rig()
     order: list[str] = []
 
@@ -101,6 +101,9 @@ async def test_waiter_is_answered_before_listeners() -> None:
         def on_applied(self, applied: Applied) -> None: ...
 
         def on_restored(self) -> None: ...
+
+        def on_changed(self) -> None:
+            order.append("changed")
 
         def on_progress(self) -> None:
             order.append("progress")
@@ -116,7 +119,7 @@ async def test_waiter_is_answered_before_listeners() -> None:
     await turns()
     rig.entries(1, 3)
     await turns()
-    assert order == ["answer", "progress"]
+    assert order == ["changed", "answer", "progress"]
     await waiting
 
 
@@ -177,6 +180,8 @@ async def test_bug_is_fatal_and_stops_applying(raising: str) -> None:
                 raise AssertionError("a bug")
 
         def on_restored(self) -> None: ...
+
+        def on_changed(self) -> None: ...
 
         def on_progress(self) -> None: ...
 
