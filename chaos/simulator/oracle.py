@@ -95,6 +95,7 @@ class Oracle:
                 first_sent_ns=first_sent_ns,
                 acked_ns=self.now_ns(),
                 session_id=session_id,
+                request_id=request_id,
             )
         )
         lease.lifetime.extend(sent_ns, remaining_ms)
@@ -126,7 +127,7 @@ class Oracle:
     def releasing(self, named: str) -> None:
         """A client stops relying on a lease, whatever becomes of the call. It names the lease, or its request."""
         self._given_up.add(named)
-        if lease := self.model.by_lease.get(self._answers.get(named, (named,))[0]):
+        for lease in (each for each in self.model.by_lease.values() if named in (each.lease_id, each.request_id)):
             lease.release(self.now_ns())
 
     def releasing_all(self, key: str) -> None:
