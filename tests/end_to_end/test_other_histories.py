@@ -132,6 +132,20 @@ class Lone:
         return self.line.json("status", exits=None)["nodes"][0]["applied_index"]
 
 
+def lose_a_keep(node, image):
+    """Put the node back to an image in which a worker's thing is due, although it was kept afterwards."""
+    with node.running("--bootstrap"):
+        node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
+        until(lambda: node.line.json("cleanup get due")["state"] == "due")
+    shutil.copytree(node.plan.data_dir, image)
+    with node.running():
+        node.line("lease release --keep-resource", node.line.name("lease acquire due --ttl 1h --existing"))
+        index = node.applied()
+        until(lambda: node.progress()["index"] >= index)
+    shutil.rmtree(node.plan.data_dir)
+    image.rename(node.plan.data_dir)
+
+
 @pytest.mark.parametrize("case", ["plain", *(pytest.param(each, marks=pytest.mark.long) for each in CASES)])
 def test_i14_node_from_an_older_image_deletes_nothing(tmp_path, monkeypatch, case):
     node, image = Lone(tmp_path / "node"), tmp_path / "image"
@@ -175,18 +189,9 @@ def test_i14_node_from_an_older_image_deletes_nothing(tmp_path, monkeypatch, cas
 @pytest.mark.long
 @pytest.mark.parametrize("fault", [SLOW_ROOTS, HANDLERS_NEVER_START], ids=["slow_roots", "handlers_never_start"])
 def test_i14_no_handler_begins_before_the_roots_are_read(tmp_path, monkeypatch, fault):
-    """The image has a due cleanup of a worker. A file handler does not start while one of its roots is missing."""
-    node, image, cleaned = Lone(tmp_path / "node"), tmp_path / "image", tmp_path / "cleaned"
-    with node.running("--bootstrap"):
-        node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
-        until(lambda: node.line.json("cleanup get due")["state"] == "due")
-    shutil.copytree(node.plan.data_dir, image)
-    with node.running():
-        node.line("lease release --keep-resource", node.line.name("lease acquire due --ttl 1h --existing"))
-        index = node.applied()
-        until(lambda: node.progress()["index"] >= index)
-    shutil.rmtree(node.plan.data_dir)
-    image.rename(node.plan.data_dir)
+    """A file handler does not start while one of its roots is missing."""
+    node, cleaned = Lone(tmp_path / "node"), tmp_path / "cleaned"
+    lose_a_keep(node, tmp_path / "image")
     (tmp_path / "sitecustomize.py").write_text(fault)
     remembered = node.progress()
     worker = Path(sys.executable).with_name("garbagetruck"), "worker", "worker", "--endpoints", str(node.plan.api)
@@ -232,17 +237,8 @@ def test_i14_cleanups_stay_stopped_while_the_roots_change(tmp_path, monkeypatch,
     if change == "copied_at_level_10":
         monkeypatch.setenv("GARBAGETRUCK_NODE_FEATURE_LEVEL", "10")
     node, first, second = with_pair(tmp_path)
-    image, cleaned, link = tmp_path / "image", tmp_path / "cleaned", tmp_path / "link"
-    with node.running("--bootstrap"):
-        node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
-        until(lambda: node.line.json("cleanup get due")["state"] == "due")
-    shutil.copytree(node.plan.data_dir, image)
-    with node.running():
-        node.line("lease release --keep-resource", node.line.name("lease acquire due --ttl 1h --existing"))
-        index = node.applied()
-        until(lambda: node.progress()["index"] >= index)
-    shutil.rmtree(node.plan.data_dir)
-    image.rename(node.plan.data_dir)
+    cleaned, link = tmp_path / "cleaned", tmp_path / "link"
+    lose_a_keep(node, tmp_path / "image")
     shutil.rmtree(second)
     for root in (node.root, tmp_path / "node/files"):
         (root / node.file.name).unlink()
