@@ -75,6 +75,8 @@ class _Root:
     is_written: bool = True
     is_judged: bool = False
     """Under this leadership, and since its path last had this id."""
+    lacks_file: bool = False
+    """Its latest look has ended, and has shown that."""
     found: Progress | None = None
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
@@ -102,7 +104,7 @@ class RootWatch:
         self._writer = secrets.token_hex(8)
         self._roots: dict[tuple[str, str], _Root] = {}
         self._present_ids: dict[str, str] = {}
-        """By path. One counts while the handler tells no id."""
+        """By path. One counts while the handler tells no id. Until a root answers, its recorded id counts."""
         self._unlogged: dict[str, RootConflict | None] = {}
         """Conflicts that the log lacks, as below feature level 11. By key, since a root's path can change."""
         self._first_index = 0
@@ -158,10 +160,10 @@ class RootWatch:
 
     def _root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
         path = store.prefix.removeprefix(f"{SCHEME}:")
-        if (key := (path, root_id := store.id or self._present_ids.get(path, ""))) not in self._roots:
+        recorded_id = next((each.id for each in recorded if each.prefix and each.place == store.place), "")
+        if (key := (path, root_id := store.id or self._present_ids.get(path, recorded_id))) not in self._roots:
             self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id))
-        ids = {each.id for each in (store, *recorded) if each.place == store.place}
-        self._roots[key].is_identified |= root_id in ids
+        self._roots[key].is_identified |= root_id in (store.id, recorded_id)
         return self._roots[key]
 
     def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
@@ -205,16 +207,16 @@ class RootWatch:
 
     async def _compare(self, root: _Root) -> bool:
         """Read the file, and write it if the root is this cluster's. Return whether it is."""
-        machine, first_index = self.machine, self._first_index
+        machine, first_index, root.lacks_file = self.machine, self._first_index, False
         self._present_ids[root.file.root] = await self.run_blocking(root.file.present_id)
         before, found = root.found, await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):
             return False
         if found != before:
             root.found, root.found_since_s = found, self._now_s()
-        quiet_s = root.look_began_s - root.found_since_s
+        quiet_s, root.lacks_file = root.look_began_s - root.found_since_s, found is None
         copies = (each for _, each in self._configured() if each.key == root.key)
-        known = self._conflict(root) if any(each.found or not each.is_judged for each in copies) else None
+        known = None if all(each.is_judged and each.lacks_file for each in copies) else self._conflict(root)
         conflict = known if found is None else self._judge(root, found, before, quiet_s)
         if conflict != self._conflict(root):
             await self.leadership.confirm()  # a successor may have written the file

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 import garbagetruck
+from garbagetruck.cluster.cleanup.registry import LOOK_S_MAX
 from garbagetruck.cluster.cleanup.root_watch import LOOK_EVERY_S
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from tests.cluster_fixtures.command_line import Line
@@ -69,6 +70,11 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
         return read(self)
 
     ProgressFile.read = read
+"""
+HANGING_ROOT = """
+import os, sys, time
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    os.open = lambda path, *args, real=os.open, **more: time.sleep(99 * (path == "{root}")) or real(path, *args, **more)
 """
 SLOW_WITHOUT_ID = """
 import os, sys, time
@@ -132,9 +138,11 @@ class Lone:
         return self.line.json("status", exits=None)["nodes"][0]["applied_index"]
 
 
-def lose_a_keep(node, image):
+def lose_a_keep(node, image, *, uses_root=False):
     """Put the node back to an image in which a worker's thing is due, although it was kept afterwards."""
     with node.running("--bootstrap"):
+        if uses_root:
+            node.cleans("garbage")
         node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
         until(lambda: node.line.json("cleanup get due")["state"] == "due")
     shutil.copytree(node.plan.data_dir, image)
@@ -273,6 +281,34 @@ def test_i14_cleanups_stay_stopped_while_the_roots_change(tmp_path, monkeypatch,
             until(lambda: (tmp_path / "answered").exists() or not is_ahead(""))
             assert "cleanup_handler_enabled" not in node.plan.log.read_text()
             assert is_ahead("")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_copy", [False, True], ids=["alone", "beside_a_copy"])
+@pytest.mark.parametrize("fault", ["damaged_file", "damaged_id", "missing", "hanging"])
+def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, monkeypatch, fault, has_copy):
+    node, cleaned, copy = Lone(tmp_path / "node"), tmp_path / "cleaned", tmp_path / "copy"
+    lose_a_keep(node, tmp_path / "image", uses_root=True)
+    (tmp_path / "node/files" / node.file.name).unlink()  # or the node's own root would show the conflict
+    with node.running():
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+    if has_copy:
+        shutil.copytree(node.root, copy, ignore=shutil.ignore_patterns(node.file.name))
+        with (tmp_path / "node/copy-of-node.toml").open("a") as handlers:
+            handlers.write(f'[handlers.copy]\nkind = "file"\nroots = ["{copy}"]\n')
+    if fault == "missing":
+        shutil.rmtree(node.root)
+    elif fault == "hanging":
+        (tmp_path / "sitecustomize.py").write_text(HANGING_ROOT.format(root=node.root))
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    else:
+        (node.file if fault == "damaged_file" else node.root / ".garbagetruck-fence-id").write_text("?")
+    worker = Path(sys.executable).with_name("garbagetruck"), "worker", "worker", "--endpoints", str(node.plan.api)
+    with node.running(), running(*worker, "--", "touch", cleaned):
+        watched_until_s = time.monotonic() + LOOK_S_MAX * (fault == "hanging") + 6 * LOOK_EVERY_S
+        until(lambda: cleaned.exists() or time.monotonic() > watched_until_s)
+        assert "is ahead" in node.why_disabled("worker")
+    assert not cleaned.exists()
 
 
 @pytest.mark.long
