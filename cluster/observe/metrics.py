@@ -5,7 +5,7 @@ The tables of docs/reference/metrics.md are generated from the help texts. Names
 Invariants: names follow Prometheus's conventions (base units, `_total`). Every label has a bounded set of values, so no
 id, holder or resource is one. Nothing here blocks or raises.
 
-The callers declare the interfaces that are implemented here: `CallObserver`, `CleanupMeter` and `ApplyListener`.
+The callers declare the interfaces that are implemented here: `CallObserver` and `CleanupMeter`.
 """
 
 import collections
@@ -13,7 +13,6 @@ import enum
 import functools
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, GCCollector, Histogram, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
@@ -27,6 +26,8 @@ from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.cluster.machine.queries import EventsGone
+from garbagetruck.cluster.raft.log import LogStatus
+from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
 
 # -- Looked up at each scrape ------------------------------------------------------------------------------------------
@@ -399,13 +400,6 @@ LONG_POLL = ("unary", "garbagetruck.v1.WorkerService", "Poll")
 REASONS = frozenset(reason.value for reason in Reason)
 
 
-class KnowsLeader(Protocol):
-    """The part of `LogStatus` that metrics use."""
-
-    @property
-    def leader(self) -> str | None: ...
-
-
 class MethodMetrics:
     """The counters of one method of the API."""
 
@@ -539,8 +533,8 @@ class CleanupMetrics:
         self._handlers_unknown.inc()
 
 
-class LogMetrics:
-    """Commits, applies and events. Its `on_…` methods are an `ApplyListener`'s."""
+class LogMetrics(ApplyListener):
+    """Commits, applies and events. Other nodes have counted those that a snapshot covers."""
 
     def __init__(self, registry: CollectorRegistry, status: Callable[[], NodeStatus], machine: Machine) -> None:
         self._status = status
@@ -588,18 +582,14 @@ class LogMetrics:
         """Operations were given up; `reason` is the class of the operating error: there are a handful."""
         self._proposals_failed.labels(reason.__name__).inc(operations)
 
+    @override
     def on_applied(self, applied: Applied) -> None:
         operations = len(applied.outcomes)
         self._operations.inc(operations)
         if operations:
             self._batch.observe(operations)
 
-    def on_restored(self) -> None:
-        """Other nodes have counted what the snapshot covers."""
-
-    def on_changed(self) -> None:
-        """No caller waits for a metric."""
-
+    @override
     def on_progress(self) -> None:
         """Count new events. Those that are replayed before the node is first ready do not count."""
         machine = self._machine
@@ -617,7 +607,8 @@ class LogMetrics:
                 self._events[kind].inc(count)
             self._events_seen = events[-1].index
 
-    def on_status(self, status: KnowsLeader) -> None:
+    @override
+    def on_status(self, status: LogStatus) -> None:
         leader = status.leader
         if leader is not None and leader != self._leader:
             if self._leader is not None:
