@@ -24,7 +24,7 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import Operation, SetBounds
-from garbagetruck.cluster.members.identity import NodeIdentity
+from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.node.running import Node
 from garbagetruck.cluster.node.world import Clocks, Memory, Threads, World
 from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
@@ -172,12 +172,16 @@ class SimulatedNode(RaftNode):
     async def _serve(self) -> None:
         """Nobody asks a simulated node to stop, so it serves until the cluster removes it."""
         note = self._cluster.world.note
-        await self.parts.serve(
-            asyncio.Event(),
-            on_ready=lambda: note(f"{self.name} is ready"),
-            on_stopping=lambda: note(f"{self.name} drains"),
-            on_removed=lambda: note(f"{self.name} is no longer needed"),
-        )
+        try:
+            await self.parts.serve(
+                asyncio.Event(),
+                on_ready=lambda: note(f"{self.name} is ready"),
+                on_stopping=lambda: note(f"{self.name} drains"),
+                on_removed=lambda: note(f"{self.name} is no longer needed"),
+            )
+        except IdentityError:  # rightly so, if the node has started after its removal
+            if not self.parts.core.enrolment.gone.is_set():
+                raise
         self._host.exited(RemovedError())
 
     @override

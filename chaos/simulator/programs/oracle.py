@@ -157,9 +157,9 @@ class ApplicationOracle:
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
     def reader_refused(self, name: str, asked_ns: int, why: str) -> None:
-        """A reader was told that this name is unknown, or is being cleaned."""
+        """A reader was told that this name is unknown, or is being cleaned. A lost keep is repeated only later."""
         keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
-        if any(_follows(each, _about(name, self.erasures)) for each in keeps):
+        if any(_follows(each, _about(name, self.erasures)) and not each.may_be_undone for each in keeps):
             self.fail(f"I14: {name} is kept, and cannot be read: {why}")
 
     def called_cleaned(self, thing: str) -> None:

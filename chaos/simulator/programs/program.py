@@ -274,9 +274,9 @@ class Program:
             oracle.confirmed(intent, world.now_ns)
 
     def repeats(self, name: str, since_ns: int) -> bool:
-        """Whether it lives on undisturbed, and so repeats a keep after a restore, unless it warns that it cannot."""
-        warning = f"a restore may have lost the keep of {name!r}"
-        return self.troubled_until_ns < since_ns and not any(warning in line for line in self._world.history)
+        """Whether it lives on undisturbed, and so repeats a keep after a restore, unless a thing in doubt bars it."""
+        warnings = (line for line in self._world.history if f"a restore may have lost the keep of {name!r}" in line)
+        return self.troubled_until_ns < since_ns and not any("a restore has lost that" in each for each in warnings)
 
     @contextmanager
     def running(self, block: Block, name: str) -> Iterator[None]:
