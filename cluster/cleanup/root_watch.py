@@ -76,7 +76,7 @@ class _Root:
     is_judged: bool = False
     """Under this leadership, and since its path last had this id."""
     lacks_file: bool = False
-    """Its latest look has ended, and has shown that."""
+    """At the latest read that succeeded. It is reset with `is_judged`."""
     found: Progress | None = None
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
@@ -121,7 +121,7 @@ class RootWatch:
         del epoch
         self._are_roots_judged = False
         for each in self._roots.values():
-            each.clear_until_s, each.failure, each.is_judged = 0, "", False
+            each.clear_until_s, each.failure, each.is_judged, each.lacks_file = 0, "", False, False
 
     def is_clear(self, handler: str) -> bool:
         """Whether a cleanup of this handler may begin."""
@@ -135,7 +135,7 @@ class RootWatch:
                 self._wake.clear()
                 roots = self._configured()
                 for gone in {*self._roots.values()} - {each for _, each in roots}:
-                    gone.is_judged = False
+                    gone.is_judged = gone.lacks_file = False
                 self.registry.take_root_problems(self._problems(roots))
                 are_judged = self.leadership.leading and all(each.is_judged or self._hangs(each) for _, each in roots)
                 if are_judged != self._are_roots_judged:
@@ -160,10 +160,11 @@ class RootWatch:
 
     def _root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
         path = store.prefix.removeprefix(f"{SCHEME}:")
-        recorded_id = next((each.id for each in recorded if each.prefix and each.place == store.place), "")
+        ids_here = [each.id for each in recorded if each.prefix and each.place == store.place]
+        recorded_id = next((each.id for each in recorded if each.name == store.name), ids_here[-1] if ids_here else "")
         if (key := (path, root_id := store.id or self._present_ids.get(path, recorded_id))) not in self._roots:
             self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id))
-        self._roots[key].is_identified |= root_id in (store.id, recorded_id)
+        self._roots[key].is_identified |= root_id in (store.id, *ids_here)
         return self._roots[key]
 
     def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
@@ -207,7 +208,7 @@ class RootWatch:
 
     async def _compare(self, root: _Root) -> bool:
         """Read the file, and write it if the root is this cluster's. Return whether it is."""
-        machine, first_index, root.lacks_file = self.machine, self._first_index, False
+        machine, first_index = self.machine, self._first_index
         self._present_ids[root.file.root] = await self.run_blocking(root.file.present_id)
         before, found = root.found, await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):
@@ -216,7 +217,7 @@ class RootWatch:
             root.found, root.found_since_s = found, self._now_s()
         quiet_s, root.lacks_file = root.look_began_s - root.found_since_s, found is None
         copies = (each for _, each in self._configured() if each.key == root.key)
-        known = None if all(each.is_judged and each.lacks_file for each in copies) else self._conflict(root)
+        known = None if all(each.lacks_file for each in copies) else self._conflict(root)
         conflict = known if found is None else self._judge(root, found, before, quiet_s)
         if conflict != self._conflict(root):
             await self.leadership.confirm()  # a successor may have written the file

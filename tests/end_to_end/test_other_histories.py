@@ -76,6 +76,21 @@ import os, sys, time
 if "garbagetruck.cluster.node" in sys.orig_argv:
     os.open = lambda path, *args, real=os.open, **more: time.sleep(99 * (path == "{root}")) or real(path, *args, **more)
 """
+OVERLAPPING_LOOKS = """
+import sys, time
+if "garbagetruck.cluster.node" in sys.orig_argv:
+    from garbagetruck.cluster.handlers.file.progress import ProgressFile
+    begun = []
+
+    def read(self, read=ProgressFile.read):
+        if self.root in {roots}:
+            begun.append(self.root)
+            while begun[-1] == self.root:
+                time.sleep(0.01)
+        return read(self)
+
+    ProgressFile.read = read
+"""
 SLOW_WITHOUT_ID = """
 import os, sys, time
 if "garbagetruck.cluster.node" in sys.orig_argv:
@@ -138,11 +153,12 @@ class Lone:
         return self.line.json("status", exits=None)["nodes"][0]["applied_index"]
 
 
-def lose_a_keep(node, image, *, uses_root=False):
+def lose_a_keep(node, image, *, using=None):
     """Put the node back to an image in which a worker's thing is due, although it was kept afterwards."""
     with node.running("--bootstrap"):
-        if uses_root:
-            node.cleans("garbage")
+        if using:
+            node.line(f"lease acquire used --ttl 1h --cleanup {using}:path=used")
+            until(lambda: "stores_recorded" in node.plan.log.read_text())
         node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
         until(lambda: node.line.json("cleanup get due")["state"] == "due")
     shutil.copytree(node.plan.data_dir, image)
@@ -288,7 +304,7 @@ def test_i14_cleanups_stay_stopped_while_the_roots_change(tmp_path, monkeypatch,
 @pytest.mark.parametrize("fault", ["damaged_file", "damaged_id", "missing", "hanging"])
 def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, monkeypatch, fault, has_copy):
     node, cleaned, copy = Lone(tmp_path / "node"), tmp_path / "cleaned", tmp_path / "copy"
-    lose_a_keep(node, tmp_path / "image", uses_root=True)
+    lose_a_keep(node, tmp_path / "image", using="shared")
     (tmp_path / "node/files" / node.file.name).unlink()  # or the node's own root would show the conflict
     with node.running():
         until(lambda: "is ahead" in node.why_disabled("worker"))
@@ -309,6 +325,41 @@ def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, mon
         until(lambda: cleaned.exists() or time.monotonic() > watched_until_s)
         assert "is ahead" in node.why_disabled("worker")
     assert not cleaned.exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["moved", "renamed"])
+def test_i14_recorded_conflict_follows_a_missing_root_through_a_change(tmp_path, change):
+    (first := tmp_path / "first").mkdir()
+    node = Lone(tmp_path / "node", f'[handlers.named]\nkind = "file"\nroots = {{ old = "{first}" }}\n')
+    node.file, handlers = first / node.file.name, tmp_path / "node/copy-of-node.toml"
+    lose_a_keep(node, tmp_path / "image", using="named")
+    for root in (node.root, tmp_path / "node/files"):
+        (root / node.file.name).unlink()
+    with node.running():
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+    shutil.rmtree(first)
+    before, after = (str(first), f"{tmp_path}/moved") if change == "moved" else ("{ old", "{ new")
+    handlers.write_text(handlers.read_text().replace(before, after))
+    with node.running():
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+
+
+@pytest.mark.long
+def test_conflict_ends_although_the_looks_at_two_copies_always_overlap(tmp_path, monkeypatch):
+    node, copy = Lone(tmp_path / "node"), tmp_path / "copy"
+    lose_a_keep(node, tmp_path / "image")
+    (tmp_path / "node/files" / node.file.name).unlink()
+    with node.running():
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+    node.file.unlink()
+    shutil.copytree(node.root, copy)
+    with (tmp_path / "node/copy-of-node.toml").open("a") as handlers:
+        handlers.write(f'[handlers.copy]\nkind = "file"\nroots = ["{copy}"]\n')
+    (tmp_path / "sitecustomize.py").write_text(OVERLAPPING_LOOKS.format(roots=(str(node.root), str(copy))))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with node.running():
+        until(node.file.exists)
 
 
 @pytest.mark.long
