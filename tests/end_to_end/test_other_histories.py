@@ -72,9 +72,15 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
     ProgressFile.read = read
 """
 HANGING_ROOT = """
-import os, sys, time
+import os, pathlib, sys, time
 if "garbagetruck.cluster.node" in sys.orig_argv:
-    os.open = lambda path, *args, real=os.open, **more: time.sleep(99 * (path == "{root}")) or real(path, *args, **more)
+    def hanging_open(path, *args, real=os.open, **more):
+        if path == "{root}":
+            pathlib.Path("{hung}").touch()
+            time.sleep(99)
+        return real(path, *args, **more)
+
+    os.open = hanging_open
 """
 OVERLAPPING_LOOKS = """
 import sys, time
@@ -315,7 +321,7 @@ def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, mon
     if fault == "missing":
         shutil.rmtree(node.root)
     elif fault == "hanging":
-        (tmp_path / "sitecustomize.py").write_text(HANGING_ROOT.format(root=node.root))
+        (tmp_path / "sitecustomize.py").write_text(HANGING_ROOT.format(root=node.root, hung=tmp_path / "hung"))
         monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     else:
         (node.file if fault == "damaged_file" else node.root / ".garbagetruck-fence-id").write_text("?")
@@ -325,6 +331,7 @@ def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, mon
         until(lambda: cleaned.exists() or time.monotonic() > watched_until_s)
         assert "is ahead" in node.why_disabled("worker")
     assert not cleaned.exists()
+    assert (tmp_path / "hung").exists() == (fault == "hanging")
 
 
 @pytest.mark.long
