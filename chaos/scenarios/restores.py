@@ -65,8 +65,8 @@ async def _restored_beside(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
             holding = moved.create_task(holders.hold(RecordingCaller("moved", context, stage.random), ttl_ms))
             await away.aclose()
             await _old_one_deletes_nothing(stage, keys)
+            await keeps_the_password(stage)  # after the fault, its time would count against a cluster that stays paused
             holding.cancel()
-    await keeps_the_password(stage)
     is_well = holders.renewed >= len(holders.leases) and not holders.refused
     stage.check(f"who moved renewed {holders.renewed} times, and was refused {holders.refused} times", holds=is_well)
 

@@ -16,8 +16,10 @@ from typing import Any
 import psutil
 import pytest
 
+from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX
 from garbagetruck.chaos.faults.network import Cut
 from garbagetruck.chaos.run import run_scenario
+from garbagetruck.chaos.scenarios import catching_up, restores
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.stage import Plan, Stage
@@ -76,6 +78,22 @@ async def test_i1_sabotaged_run_reports_violations(folder: Path, seed: int) -> N
     assert any(violation.startswith("I1: shared-") for violation in report.violations)
     assert any("no node ended by itself; gone: n" in violation for violation in report.violations)
     assert (folder / "cluster/n1.log").exists(), "of a run that did not pass everything stays"
+
+
+async def test_i4_superseded_cluster_is_not_blamed_for_a_slow_check(folder, seed, monkeypatch):
+    """That cluster never cleans again, so no time may pass between the end of the fault and the end of the run."""
+    search, searches = catching_up.places_of, []
+
+    async def search_slowly(cluster, secret):
+        await asyncio.sleep(LATENESS_MS_MAX / 1_000 + 5)
+        searches.append(await search(cluster, secret))
+        return searches[-1]
+
+    monkeypatch.setattr(catching_up, "places_of", search_slowly)
+    plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=4, size=0)
+    report = await run_scenario(restores.mistaken_loss, plan, folder=folder, repeat="again", say=print)
+    assert searches == [[]]
+    assert not report.violations
 
 
 def test_killed_run_leaves_no_frozen_node(folder: Path) -> None:
