@@ -1,6 +1,7 @@
 """What only the Node.js client has to get right, against scripted nodes: its files, warnings, records and watches."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import json
 import os
@@ -126,14 +127,17 @@ async def test_a_token_may_come_slowly_through_a_pipe(script, tmp_path):
         return acquired(holder=dict(context.invocation_metadata()).get("authorization"))
 
     os.mkfifo(tmp_path / "token")
-    body = """
-        const pipe = require("fs").openSync(given.file, "r+");
-        setTimeout(() => (require("fs").writeSync(pipe, "gtk_secret"), require("fs").closeSync(pipe)), 3000);
-        say((await (await connect(given.address, { tokenFile: given.file })).acquire("a", LEASE)).holder);
-    """
-    async with nodes(1) as (node,):
-        node.answer("Acquire", echo_token)
-        assert (await script(body, address=node.address, file=tmp_path / "token"))[0] == ["Bearer gtk_secret"]
+    body = 'say((await (await connect(given.address, { tokenFile: given.file })).acquire("a", LEASE)).holder);'
+    # Opening the pipe blocks until the client opens it too, so the delay begins only then.
+    writer = await asyncio.create_subprocess_shell("exec >token; sleep 3; printf gtk_secret", cwd=tmp_path)
+    try:
+        async with nodes(1) as (node,):
+            node.answer("Acquire", echo_token)
+            assert (await script(body, address=node.address, file=tmp_path / "token"))[0] == ["Bearer gtk_secret"]
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            writer.kill()
+        await writer.wait()
 
 
 # -- The host program --------------------------------------------------------------------------------------------------
