@@ -17,7 +17,7 @@ from garbagetruck.client.errors import OutcomeUnknown, Unavailable
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.cluster_fixtures.ports import free_base_port
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 CALL_S = 20.0
 """What one call of the load may take: an election, on a machine that may be busy."""
@@ -303,6 +303,13 @@ async def test_node_rejoins_after_all_peers_are_replaced(cluster: LocalCluster) 
     """Whoever is there now has a lesser id, and would wait for it to call. Its vote is needed, too: one of three is
     gone for good.
     """
+    async with garbagetruck.connect(cluster.endpoints) as truck:
+
+        async def peers_are_recorded():
+            return all(each.peer for each in await truck.members(timeout=CALL_S))
+
+        # A founder records its peer address just after it is ready. The new nodes can learn it only from that record.
+        await eventually(peers_are_recorded)
     cluster.kill_supervisor()
     cluster.signal("n3", signal.SIGKILL)
     async with garbagetruck.connect(cluster.endpoints) as truck:
