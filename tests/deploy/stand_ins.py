@@ -10,6 +10,7 @@ import secrets
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -181,7 +182,15 @@ class Systemd(Site):
         return ""
 
     def _start(self, node):
+        """As with the unit's `Type=notify`, this returns once the node listens."""
+
+        def listens():
+            assert self.processes[node].poll() is None, f"{node} has ended by itself"
+            with socket.socket() as probe:
+                return probe.connect_ex((self.address(node), 7601)) == 0
+
         self.processes[node] = self.launch(node, unit()["ExecStart"].split()[1:], {})
+        until(listens, period_s=0.1)
         return ""
 
 
