@@ -76,7 +76,7 @@ class _Root:
     is_judged: bool = False
     """Under this leadership, and since its path last had this id."""
     lacks_file: bool = False
-    """At the latest read that succeeded. It is reset with `is_judged`."""
+    """At its latest look, unless that failed. It is reset with `is_judged`."""
     found: Progress | None = None
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
@@ -104,7 +104,7 @@ class RootWatch:
         self._writer = secrets.token_hex(8)
         self._roots: dict[tuple[str, str], _Root] = {}
         self._present_ids: dict[str, str] = {}
-        """By path. One counts while the handler tells no id. Until a root answers, its recorded id counts."""
+        """By path. A root that shows no id gets one in conflict, if that may be its own by the handler's record."""
         self._unlogged: dict[str, RootConflict | None] = {}
         """Conflicts that the log lacks, as below feature level 11. By key, since a root's path can change."""
         self._first_index = 0
@@ -160,31 +160,32 @@ class RootWatch:
 
     def _root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
         path = store.prefix.removeprefix(f"{SCHEME}:")
-        ids_here = [each.id for each in recorded if each.prefix and each.place == store.place]
-        recorded_id = next((each.id for each in recorded if each.name == store.name), ids_here[-1] if ids_here else "")
-        if (key := (path, root_id := store.id or self._present_ids.get(path, recorded_id))) not in self._roots:
+        here = [each for each in recorded if each.prefix and each.place == store.place]
+        candidates = [each for each in here if each.name == store.name] or recorded
+        in_conflict = (each.id for each in candidates if self._conflict(each.id))
+        root_id = store.id or self._present_ids.get(path) or next(in_conflict, "")
+        if (key := (path, root_id)) not in self._roots:
             self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id))
-        self._roots[key].is_identified |= root_id in (store.id, *ids_here)
+        self._roots[key].is_identified |= root_id in (store.id, *(each.id for each in here))
         return self._roots[key]
 
     def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
         problems = {name: text for name, each in roots if (text := self._problem(each))}
         for _, root in roots:
-            if (known := self._conflict(root)) and known.kind is not Conflict.CONTESTED:
+            if (known := self._conflict(root.key)) and known.kind is not Conflict.CONTESTED:
                 return dict.fromkeys(self.registry.names, self._problem(root)) | problems
         return problems
 
     def _problem(self, root: _Root) -> str:
-        if known := self._conflict(root):
+        if known := self._conflict(root.key):
             return PROBLEMS[known.kind].format(root=root.file.root, file=root.file.path, incarnation=known.incarnation)
         return f"{root.file.path} has not answered for {LOOK_S_MAX:.0f} s" if self._hangs(root) else root.failure
 
     def _hangs(self, root: _Root) -> bool:
         return root.look is not None and not root.look.done() and self._now_s() > root.look_began_s + LOOK_S_MAX
 
-    def _conflict(self, root: _Root) -> RootConflict | None:
-        unlogged = self._unlogged.get(root.key) if self.leadership.leading else None
-        return self.machine.root_conflict(root.key) or unlogged
+    def _conflict(self, key: str) -> RootConflict | None:
+        return self.machine.root_conflict(key) or (self._unlogged.get(key) if self.leadership.leading else None)
 
     async def _look(self, root: _Root) -> None:
         failure, is_clear, first_index = "", False, self._first_index
@@ -193,8 +194,9 @@ class RootWatch:
         except OperatingError:
             first_index = -1  # it may have found a conflict, and not recorded it
         except (RootChangedError, FileNotFoundError):
-            pass  # the next look tries again, and the registry tells of a root that has changed
+            root.lacks_file = False  # the next look tries again, and the registry tells of a root that has changed
         except (OSError, ValueError) as error:
+            root.lacks_file = False
             why = error.strerror if isinstance(error, OSError) else "it is damaged"
             failure = f"{root.file.path} cannot be read: {why}; remove it, unless the nodes started from older disks"
         was_clear = root.clear_until_s > self._now_s()
@@ -217,9 +219,9 @@ class RootWatch:
             root.found, root.found_since_s = found, self._now_s()
         quiet_s, root.lacks_file = root.look_began_s - root.found_since_s, found is None
         copies = (each for _, each in self._configured() if each.key == root.key)
-        known = None if all(each.lacks_file for each in copies) else self._conflict(root)
+        known = None if all(each.lacks_file and not self._hangs(each) for each in copies) else self._conflict(root.key)
         conflict = known if found is None else self._judge(root, found, before, quiet_s)
-        if conflict != self._conflict(root):
+        if conflict != self._conflict(root.key):
             await self.leadership.confirm()  # a successor may have written the file
         self._unlogged[root.key] = conflict
         if machine.features.root_conflicts:
@@ -249,7 +251,7 @@ class RootWatch:
             root.is_written = True
 
     def _judge(self, root: _Root, found: Progress, before: Progress | None, quiet_s: float) -> RootConflict | None:
-        if known := self._conflict(root):
+        if known := self._conflict(root.key):
             # Taking over from a rival is safe only while all that it may have leased or kept is still in doubt.
             is_harmless = self.machine.doubts_everything and not self.machine.cleanups_paused
             if not (known.kind is Conflict.CONTESTED and quiet_s >= RIVAL_STOPPED_AFTER_S and is_harmless):

@@ -152,6 +152,12 @@ class Lone:
         with garbagetruck.connect_sync(str(self.plan.api), timeout=30) as truck:
             return next(each.disabled_because for each in truck.handlers() if each.name == handler)
 
+    def stays_stopped(self):
+        """For several looks at each root."""
+        watched_until_s = time.monotonic() + 4 * LOOK_EVERY_S
+        until(lambda: not self.why_disabled("worker") or time.monotonic() > watched_until_s)
+        assert "is ahead" in self.why_disabled("worker")
+
     def progress(self):
         return json.loads(self.file.read_text())
 
@@ -163,7 +169,7 @@ def lose_a_keep(node, image, *, using=None):
     """Put the node back to an image in which a worker's thing is due, although it was kept afterwards."""
     with node.running("--bootstrap"):
         if using:
-            node.line(f"lease acquire used --ttl 1h --cleanup {using}:path=used")
+            node.line(f"lease acquire used --ttl 1h --cleanup {using}")
             until(lambda: "stores_recorded" in node.plan.log.read_text())
         node.line("lease release", node.line.name("lease acquire due --ttl 1h --cleanup worker:path=due"))
         until(lambda: node.line.json("cleanup get due")["state"] == "due")
@@ -307,10 +313,10 @@ def test_i14_cleanups_stay_stopped_while_the_roots_change(tmp_path, monkeypatch,
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_copy", [False, True], ids=["alone", "beside_a_copy"])
-@pytest.mark.parametrize("fault", ["damaged_file", "damaged_id", "missing", "hanging"])
+@pytest.mark.parametrize("fault", ["damaged_file", "damaged_id", "missing", "unmounted", "hanging"])
 def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, monkeypatch, fault, has_copy):
     node, cleaned, copy = Lone(tmp_path / "node"), tmp_path / "cleaned", tmp_path / "copy"
-    lose_a_keep(node, tmp_path / "image", using="shared")
+    lose_a_keep(node, tmp_path / "image", using="shared:path=used")
     (tmp_path / "node/files" / node.file.name).unlink()  # or the node's own root would show the conflict
     with node.running():
         until(lambda: "is ahead" in node.why_disabled("worker"))
@@ -320,6 +326,9 @@ def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, mon
             handlers.write(f'[handlers.copy]\nkind = "file"\nroots = ["{copy}"]\n')
     if fault == "missing":
         shutil.rmtree(node.root)
+    elif fault == "unmounted":
+        shutil.rmtree(node.root)
+        node.root.mkdir()
     elif fault == "hanging":
         (tmp_path / "sitecustomize.py").write_text(HANGING_ROOT.format(root=node.root, hung=tmp_path / "hung"))
         monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -335,21 +344,62 @@ def test_i14_recorded_conflict_outlasts_a_root_that_cannot_be_read(tmp_path, mon
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("change", ["moved", "renamed"])
-def test_i14_recorded_conflict_follows_a_missing_root_through_a_change(tmp_path, change):
-    (first := tmp_path / "first").mkdir()
-    node = Lone(tmp_path / "node", f'[handlers.named]\nkind = "file"\nroots = {{ old = "{first}" }}\n')
+@pytest.mark.parametrize(
+    "roots",
+    [
+        pytest.param('a = "{0}/moved", b = "{0}/second"', id="moved"),
+        pytest.param('c = "{0}/first", b = "{0}/second"', id="renamed"),
+        pytest.param('c = "{0}/moved", b = "{0}/second"', id="moved_and_renamed"),
+        pytest.param('b = "{0}/first", a = "{0}/second"', id="names_swapped"),
+        pytest.param('b = "{0}/first"', id="name_of_a_dropped_root"),
+    ],
+)
+def test_i14_recorded_conflict_follows_a_missing_root_through_a_change(tmp_path, roots):
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    second.mkdir()
+    before = f'a = "{first}", b = "{second}"'
+    node = Lone(tmp_path / "node", f'[handlers.named]\nkind = "file"\nroots = {{ {before} }}\n')
     node.file, handlers = first / node.file.name, tmp_path / "node/copy-of-node.toml"
-    lose_a_keep(node, tmp_path / "image", using="named")
-    for root in (node.root, tmp_path / "node/files"):
+    lose_a_keep(node, tmp_path / "image", using=f"named:path={first}/used")
+    for root in (node.root, second, tmp_path / "node/files"):
         (root / node.file.name).unlink()
     with node.running():
         until(lambda: "is ahead" in node.why_disabled("worker"))
     shutil.rmtree(first)
-    before, after = (str(first), f"{tmp_path}/moved") if change == "moved" else ("{ old", "{ new")
-    handlers.write_text(handlers.read_text().replace(before, after))
+    handlers.write_text(handlers.read_text().replace(before, roots.format(tmp_path)))
     with node.running():
         until(lambda: "is ahead" in node.why_disabled("worker"))
+        node.stays_stopped()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["missing", "unmounted", "damaged_file"])
+def test_i14_root_that_once_lacked_the_file_counts_only_while_it_can_be_read(tmp_path, fault):
+    node, copy = Lone(tmp_path / "node"), tmp_path / "copy"
+    lose_a_keep(node, tmp_path / "image", using="shared:path=used")
+    (tmp_path / "node/files" / node.file.name).unlink()
+    shutil.copytree(node.root, copy)
+    with (tmp_path / "node/copy-of-node.toml").open("a") as handlers:
+        handlers.write(f'[handlers.copy]\nkind = "file"\nroots = ["{copy}"]\n')
+    with node.running():
+        until(lambda: "is ahead" in node.why_disabled("worker"))
+        node.file.unlink()
+        node.stays_stopped()
+        if fault == "damaged_file":
+            node.file.write_text("?")
+        else:
+            node.root.rename(tmp_path / "away")
+        if fault == "unmounted":
+            node.root.mkdir()
+        node.stays_stopped()
+        (copy / node.file.name).unlink()
+        node.stays_stopped()
+        if fault == "damaged_file":
+            node.file.unlink()
+        else:
+            (tmp_path / "away").replace(node.root)
+        until(lambda: not node.why_disabled("worker"))
 
 
 @pytest.mark.long
