@@ -227,16 +227,17 @@ async def test_i14_keep_goes_on_when_its_caller_stops_waiting(started, admin, wi
         };
         const blocks = [
             block("body", {}, (lease) => lease.release(keep)),
-            block("block", keep, () => {}),
+            block("block", { ...keep, timeoutMs: 3000 }, () => {}), // this also limits the block's acquire
             block("raced", {}, (lease) => void lease.release({ keepResource: true })),
         ];
+        void Promise.race(blocks).then((ended) => begun.length < 3 && say(ended));
         await told().then(go);
         say(await Promise.all(blocks));
         await told();
         await session.close();
     """
     with started(body, folder=folder, api=wire.address) as running:
-        await asyncio.to_thread(running.said)
+        assert await asyncio.to_thread(running.said) == 0
         wire.block(Direction.OUT)
         running.tell()
         assert reasons(await asyncio.to_thread(running.said)) == ["OUTCOME_UNKNOWN", "OUTCOME_UNKNOWN", "accepted"]
@@ -254,7 +255,7 @@ async def test_block_whose_keep_is_acknowledged_does_not_fail(started, wire):
         const closed = await connect();
         say(await failure(closed.tempFile((file) => Promise.all([file.keep(), closed.close()]))));
         const session = await (await connect()).session({ resume: true });
-        say(await failure(session.withLease("kept before an outage", { timeoutMs: 500 }, async (lease) => {
+        say(await failure(session.withLease("kept before an outage", { timeoutMs: 3000 }, async (lease) => {
             say(await lease.release({ keepResource: true }).then(() => "kept"));
             await told();
         })));
