@@ -121,9 +121,10 @@ generated: $(DEVELOPMENT) ## is the generated code what its source gives
 
 # Four workers for two cores, because many tests wait. Tests that start clusters of three nodes share one worker
 # (tests/conftest.py), so that the clusters do not starve each other. Simulations run at a low priority.
+# These tests talk only to their own servers. Loading the public authorities would cost each process a fifth of a second.
 PYTEST_ALL = $(BIN)/python -m pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder -m "not long" $(PYTEST)
 pytest: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## every test but the long ones
-	$(PYTEST_ALL)
+	SSL_CERT_FILE=/dev/null NODE_EXTRA_CA_CERTS= $(PYTEST_ALL)
 
 unit: $(DEVELOPMENT) ## the tests in tests/unit
 	$(BIN)/python -m pytest tests/unit -m "not long"

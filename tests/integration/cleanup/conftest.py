@@ -14,6 +14,7 @@ import pytest
 
 from garbagetruck.cluster.cleanup import wrappers
 from garbagetruck.cluster.handlers import blocking, grpc, services
+from garbagetruck.cluster.handlers.s3 import aws
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.integration.cleanup.databases import Database
@@ -80,6 +81,17 @@ def shared_botocore_models():
         patch.setattr(botocore.session, "create_loader", functools.cache(botocore.session.create_loader))
         patch.setattr(botocore.hooks.EventAliaser, "_alias_event_name", alias_once)
         patch.setattr(botocore.hooks, "accepts_kwargs", lambda _hook: True)
+        yield
+
+
+@pytest.fixture(scope="package", autouse=True)
+def one_public_authority(tmp_path_factory):
+    """Each account would parse botocore's whole bundle, though none of its authorities has signed a store here."""
+    end = "-----END CERTIFICATE-----\n"
+    bundle = tmp_path_factory.mktemp("authorities") / "first.pem"
+    bundle.write_text(Path(aws.get_cert_path(verify=True)).read_text().partition(end)[0] + end)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(aws, "get_cert_path", lambda **_: str(bundle))
         yield
 
 
