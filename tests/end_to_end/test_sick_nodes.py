@@ -34,6 +34,7 @@ async def reasons(cluster, node_id):
     return json.loads(await page(cluster, node_id, "/readyz"))["reasons"]
 
 
+@pytest.mark.long
 async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
     async with Cluster(tmp_path, settings=CALM) as cluster:
         await until_safe(cluster)

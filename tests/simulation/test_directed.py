@@ -17,15 +17,12 @@ ALL_WITHIN_MS = 4_000
 HALF_WITHIN_MS = 1_000
 """docs/reference/metrics.md promises it for 99 in 100, on a node whose handlers do not hang."""
 QUICK_MUTANTS = (
-    "retried-request-applies-twice",
     "fencing-tokens-repeat",
     "leases-end-before-their-deadline",
     "the-journal-does-not-sync",
     "votes-do-not-wait-for-the-disk",
-    "returning-node-never-dials",
-    "keeps-are-not-remembered",
 )
-"""Nearly every seed catches these. `garbagetruck chaos mutants` runs all."""
+"""Nearly every seed catches these within a second or two. `garbagetruck chaos mutants` runs all."""
 
 
 @pytest.mark.parametrize("name", QUICK_MUTANTS)
