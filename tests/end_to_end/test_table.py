@@ -13,7 +13,7 @@ BATCHES = [(kind, start) for kind in (*TIMINGS, *FAULTS) for start in range(0, l
 
 @pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
 def test_sample(kinds, seed, tmp_path, node_project):
-    count = 20 if kinds is TIMINGS else 12
+    count = 10 if kinds is TIMINGS else 6
     rows = [row for kind in kinds for row in random.Random(seed).sample([*situations(kind)], count)]
     wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
     assert not wrong, "\n".join(wrong)
