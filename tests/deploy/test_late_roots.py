@@ -164,8 +164,9 @@ def test_node_starts_and_gets_grants_while_a_mount_hangs(site, tmp_path):
         site.boot("desk", "n1")
         found(site, {"hung": "/srv/scratch/files"})
 
+        systemctl(site, "stop", "garbagetruck")  # not even SIGKILL ends a call that the frozen daemon has begun
         daemon.send_signal(signal.SIGSTOP)
-        systemctl(site, "restart", "garbagetruck")
+        systemctl(site, "start", "garbagetruck")
         until_missing(site, "'hung'")
         site.type("echo '# changed' >> production/grants.toml")
         with subprocess.Popen(site.shell("sh production/send"), stdin=subprocess.DEVNULL) as sending:
