@@ -1,6 +1,7 @@
 """Feeds outcomes to the shared model of leases, adds what operators were promised, and fails when a promise breaks."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -62,6 +63,8 @@ class Promises:
     model: LeaseModel = field(default_factory=LeaseModel)
     revoked: set[str] = field(default_factory=set)
     """Leases that somebody else ended. Their holders do not know, so they still protect their generation."""
+    told: dict[str, Lifetime] = field(default_factory=lambda: defaultdict(Lifetime))
+    """What each session's holder was told. A revocation takes back whatever a stream's renewals have added to it."""
     tickets: set[str] = field(default_factory=set)
     """Nobody relies on one that was revoked."""
     holds: dict[tuple[Key, str], float] = field(default_factory=dict)
@@ -160,11 +163,15 @@ class Promises:
             client=lease.holder,
         )
         self.model.grant(promise).lifetime.extend(now_ns, lease.remaining_ms)
+        if lease.session_id:
+            self.told[lease.session_id].extend(now_ns, lease.remaining_ms)
 
     def _note_renewal(self, clock_ms: int, asked: RenewLeases, outcome: LeasesRenewed) -> None:
         for lease_id, left_ms in zip(asked.lease_ids, outcome.remaining_ms, strict=True):
             if left_ms > 0:  # not `extend`: the new TTL may be shorter
                 self.model.by_lease[lease_id].lifetime.until_ns = (clock_ms + left_ms) * NS_PER_MS
+                if session_id := self.model.by_lease[lease_id].session_id:
+                    self.told[session_id].extend(clock_ms * NS_PER_MS, left_ms)
 
     def _note_session_renewal(self, machine: Machine, asked: RenewSessions, outcome: SessionsRenewed) -> None:
         """No holder sees the answer to a stream's renewal. It includes the silence wait, which an operator may cut."""
@@ -173,6 +180,8 @@ class Promises:
             is_capped = asked.by_stream and session_id in sessions
             promised_ms = min(left_ms, sessions[session_id].ttl_ms) if is_capped else left_ms
             self.model.sessions[session_id].extend(machine.clock_ms * NS_PER_MS, promised_ms)
+            if not asked.by_stream:
+                self.told[session_id].extend(machine.clock_ms * NS_PER_MS, left_ms)
 
     def _note_release(self, clock_ms: int, asked: ReleaseLeases, outcome: LeasesReleased) -> None:
         refused = dict(outcome.refusals)
@@ -263,7 +272,8 @@ class Promises:
                 self.revoked.add(each.lease_id)
             else:
                 each.release(clock_ms * NS_PER_MS)
-            each.lifetime = Lifetime(each.until_ns)  # its session's renewals no longer extend it
+            told = self.told.get(each.session_id, each.lifetime)
+            each.lifetime = Lifetime(min(each.until_ns, told.until_ns))  # its session's renewals no longer extend it
 
     def _relied_on(self, clock_ms: int) -> list[Promise]:
         return [each for each in self.model.by_lease.values() if each.relied_on(clock_ms * NS_PER_MS)]
