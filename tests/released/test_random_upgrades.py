@@ -32,7 +32,7 @@ def replayed_by(code, histories):
     return replays
 
 
-@sized("histories", 2, 200)
+@sized("histories", 4, 200)
 def test_i1_i3_i4_i9_hold_across_an_upgrade(release, histories, seed, tmp_path):
     """Up to the upgrade, the release's own code must compute the same digests. Its snapshot takes part in the rest."""
     rng, level = random.Random(f"{seed} {release}"), RELEASES[release].level
