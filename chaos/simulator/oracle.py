@@ -4,7 +4,7 @@ Times are the world's nanoseconds. The oracle shares no code with `cluster` and 
 repeat their mistakes.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
@@ -46,6 +46,8 @@ class Oracle:
     """The leases that nobody has renewed, or has promised to renew."""
     attached: set[str] = field(default_factory=set)
     """The sessions that have had a stream."""
+    repeated_ns: dict[str, int] = field(default_factory=lambda: defaultdict(lambda: NEVER_NS))
+    """When a node last accepted the repeat of each name's keep."""
     _silent: set[str] = field(default_factory=set)
     """The holders of which any other lease has expired."""
     _answers: dict[str, tuple[str, int]] = field(default_factory=dict)

@@ -14,7 +14,7 @@ from garbagetruck.client import errors
 from garbagetruck.client.connection.failures import error_of_call, error_of_status, may_have_effect
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.machine.model import REFUSED_HOLD
-from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2
+from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2, temporary_pb2
 
 ENDED = (errors.LeaseEnded, errors.LeaseNotFound, errors.SessionEnded, errors.SessionNotFound)
 DENIED = (errors.PermissionDenied, errors.Unauthenticated)
@@ -88,8 +88,8 @@ class Witness:
                 oracle.session_renewed(response.session.id, sent_ns, response.session.remaining_ms)
             case session_pb2.RenewSessionResponse():
                 oracle.session_renewed(request.session_id, sent_ns, response.remaining_ms)
-            case _:
-                pass
+            case temporary_pb2.KeepResponse() if request.earlier_token:
+                oracle.repeated_ns[request.resource] = oracle.now_ns()
 
     def _item_answered(self, request_id: str, result: lease_pb2.AcquireResult, sent_ns: int) -> None:
         if result.HasField("lease"):

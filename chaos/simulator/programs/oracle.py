@@ -156,10 +156,11 @@ class ApplicationOracle:
             if thing not in self.existing and self._must_exist(thing):
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
-    def reader_refused(self, name: str, asked_ns: int, why: str) -> None:
-        """A reader was told that this name is unknown, or is being cleaned. A lost keep is repeated only later."""
+    def reader_refused(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
+        """A reader was told that this name is unknown, or is being cleaned. A lost keep counts once it is repeated."""
         keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
-        if any(_follows(each, _about(name, self.erasures)) and not each.may_be_undone for each in keeps):
+        known = (each for each in keeps if not each.may_be_undone or each.answered_ns <= repeated_ns <= asked_ns)
+        if any(_follows(each, _about(name, self.erasures)) for each in known):
             self.fail(f"I14: {name} is kept, and cannot be read: {why}")
 
     def called_cleaned(self, thing: str) -> None:

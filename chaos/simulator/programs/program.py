@@ -242,14 +242,9 @@ class Program:
         if unkeep:
             oracle.erasures.append(intent)
         block: Block | None = None
+        terms = {"existing": existing, "unkeep": unkeep}
         try:
-            async with session.lease(
-                resource,
-                cleanup=cleanup,
-                keep_resource=keep,
-                existing=existing,
-                unkeep=unkeep,
-            ) as lease:
+            async with session.lease(resource, cleanup=cleanup, keep_resource=keep, **terms) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
                 block = Block(self.name, things, self.excuse(asked_ns, session, lease, things, reads=existing))
@@ -257,7 +252,7 @@ class Program:
                     yield lease
                 if keep:
                     intent.sent_ns, intent.may_be_undone = world.now_ns, block.is_void
-                    intent.outlasts_restore = lambda: self.repeats(resource, asked_ns) and not session.lost.is_set()
+                    intent.outlasts_restore = lambda: self.repeats(intent, asked_ns) and not session.lost.is_set()
                     oracle.confirmations.append(intent)
         except LeaseLost:
             if intent in oracle.confirmations and not intent.may_be_undone:
@@ -267,15 +262,17 @@ class Program:
             if unkeep and block is None and not intent.may_be_undone:
                 oracle.erasures.remove(intent)
             if existing and block is None and isinstance(error, ResourceBeingCleaned | ResourceNotFound):
-                oracle.reader_refused(resource, asked_ns, error.message)
+                oracle.reader_refused(resource, asked_ns, error.message, self.application.leases.repeated_ns[resource])
             raise
         if keep:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.confirmed(intent, world.now_ns)
 
-    def repeats(self, name: str, since_ns: int) -> bool:
+    def repeats(self, keep: Intent, since_ns: int) -> bool:
         """Whether it lives on undisturbed, and so repeats a keep after a restore, unless a thing in doubt bars it."""
-        warnings = (line for line in self._world.history if f"a restore may have lost the keep of {name!r}" in line)
+        warnings = (line for line in self._world.history if f"may have lost the keep of {keep.name!r}" in line)
+        if self.name not in CONFINED and not self.oracle.has_other_names(keep.name, keep.things):
+            warnings = (each for each in warnings if "is being cleaned" in each)  # no other owner can be in its way
         return self.troubled_until_ns < since_ns and not any("a restore has lost that" in each for each in warnings)
 
     @contextmanager

@@ -81,7 +81,7 @@ async def _receive(program: Program, *, is_explicit: bool) -> None:
                     await _work(program, held, block)
                     if is_explicit and program.chance.happens(RETRIES_LATER):
                         return
-                    ticket.may_have_ended = True
+                    ticket.may_have_ended, done_ns = True, program.now_ns
                     if is_explicit:
                         await held.end_ticket()
                         await asyncio.sleep(program.chance.choice(STEP_S))
@@ -89,7 +89,7 @@ async def _receive(program: Program, *, is_explicit: bool) -> None:
         if held is None:
             program.oracle.turned_away(ticket, error.message)
         raise
-    ticket.has_ended = lambda: max(program.stopped_ns, program.oracle.restored_ns) < asked_ns
+    ticket.has_ended = lambda: program.stopped_ns < asked_ns and program.oracle.restored_ns < done_ns
 
 
 async def keep_found(program: Program) -> None:
@@ -156,7 +156,7 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
     intent = Intent(lease.resource if lease else str(held), block.things, sent_ns, renews=not lease)
     if lease:
         intent.outlasts_restore = lambda: (
-            program.repeats(intent.name, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
+            program.repeats(intent, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
         )
     oracle.confirmations.append(intent)
     try:
