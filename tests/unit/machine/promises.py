@@ -136,6 +136,8 @@ class Promises:
     def _note_grant(self, clock_ms: int, asked: AcquireLease, granted: LeaseGranted) -> None:
         lease = granted.lease
         key, now_ns = (lease.namespace, lease.resource), clock_ms * NS_PER_MS
+        if lease.session_id:  # also by the answer to a repeated request
+            self.told[lease.session_id].extend(now_ns, lease.remaining_ms)
         if lease.id != asked.lease_id:
             assert self.model.by_lease[lease.id].request_id == asked.request_id != "", "I6: another request's lease"
             return
@@ -163,8 +165,6 @@ class Promises:
             client=lease.holder,
         )
         self.model.grant(promise).lifetime.extend(now_ns, lease.remaining_ms)
-        if lease.session_id:
-            self.told[lease.session_id].extend(now_ns, lease.remaining_ms)
 
     def _note_renewal(self, clock_ms: int, asked: RenewLeases, outcome: LeasesRenewed) -> None:
         for lease_id, left_ms in zip(asked.lease_ids, outcome.remaining_ms, strict=True):

@@ -1,6 +1,9 @@
 """The judge of the random histories and the machine agree on the moment at which a promise ends."""
 
+from contextlib import nullcontext
+
 import pytest
+from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.operations import CloseSession, ReleaseHolder, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Refused
@@ -41,3 +44,25 @@ def test_i1_revoked_lease_protects_for_one_ttl_after_its_holders_last_call(revok
     promises.last_token = lease.fencing_token  # the machine never issued that claim's token
     log.advance(2)
     assert isinstance(judged(log.claiming()), CleanupClaimed)
+
+
+@pytest.mark.parametrize("tells_too_much", [False, True])
+def test_i1_answer_to_a_repeated_acquire_is_a_promise(tells_too_much):
+    log, promises = MachineDriver().begin(), Promises()
+
+    def judge(operation):
+        promises.note(log.machine, operation, log.one(operation))
+
+    session = log.session(ttl_ms=TTL_MS).id
+    judge(first := log.acquiring(session=session, cleanup=file("r"), request_id="once"))
+    log.advance(TTL_MS - 1)
+    judge(log.streaming(session))
+    answer = log.one(again := replace(first, lease_id="another"))
+    if tells_too_much:  # as a read does, which includes the stream's renewal
+        answer = replace(answer, lease=log.machine.lease(first.lease_id, log.at_ms))
+    promises.note(log.machine, again, answer)
+    judge(REVOCATIONS["session"](log.at_ms, answer.lease))
+    log.advance(2)
+
+    with pytest.raises(AssertionError, match="revoked lease is unexpired") if tells_too_much else nullcontext():
+        judge(log.claiming())
