@@ -83,6 +83,12 @@ def _doubt_unfinished_restore(state: State) -> None:
     doubts.begin(state, [name for name in state.namespaces if quarantine.left_ms(state, name) is not None])
 
 
+def _keep_promises(state: State) -> None:
+    """Until now, the answer to a repeated acquire included the time that a stream had added to the session (I1)."""
+    for each in list(state.overdue.values()):
+        state.overdue.put(each.id, replace(each, promised_ms=state.sessions[each.id].deadline_ms))
+
+
 _STEPS = (
     (Features.renewers, _note_renewers),
     (Features.lease_ends, _mark_expired),
@@ -94,4 +100,5 @@ _STEPS = (
     (Features.restored_steps, cleanups.mark_restored),
     (Features.departures, brakes.assume_losses),
     (Features.doubts, _doubt_unfinished_restore),
+    (Features.silence_waits, _keep_promises),
 )

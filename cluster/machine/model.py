@@ -293,11 +293,15 @@ class Session(Record, frozen=True):
 class Overdue(Record, frozen=True):
     """A session that only its stream or the silence wait keeps alive. Feature level 10."""
 
+    FIELDS_ALWAYS: ClassVar[int] = 4
+
     id: str
     namespace: str
     holder: str
     heard_ms: int
     """When its holder last renewed it."""
+    promised_ms: int = 0
+    """Its deadline when feature level 11 began, if it was overdue then."""
 
 
 class CutVerdict(Record, frozen=True):

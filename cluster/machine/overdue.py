@@ -106,8 +106,8 @@ def _move(state: State, session: Session, deadline_ms: int) -> None:
 
 def promised_ms(state: State, session: Session) -> int:
     """The deadline on which its holder may rely. It is not in the past."""
-    if state.features.silence_waits and session.id in state.overdue.rows:
-        return max(state.clock_ms, state.heard_ms(session) + session.ttl_ms)
+    if state.features.silence_waits and (overdue := state.overdue.rows.get(session.id)):
+        return max(state.clock_ms, overdue.heard_ms + session.ttl_ms, overdue.promised_ms)
     return session.deadline_ms
 
 

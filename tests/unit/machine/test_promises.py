@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.operations import CloseSession, ReleaseHolder, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Refused
+from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 from tests.unit.machine.promises import Promises
 
@@ -66,3 +67,24 @@ def test_i1_answer_to_a_repeated_acquire_is_a_promise(tells_too_much):
 
     with pytest.raises(AssertionError, match="revoked lease is unexpired") if tells_too_much else nullcontext():
         judge(log.claiming())
+
+
+@pytest.mark.parametrize("revoked", REVOCATIONS)
+def test_i1_upgrade_keeps_what_an_overdue_holder_was_told(revoked):
+    log = MachineDriver().begin(level=10)
+    session = log.session(ttl_ms=TTL_MS).id
+    log.one(first := log.acquiring(session=session, cleanup=file("r"), request_id="once"))
+    log.advance(TTL_MS - 1)
+    log.one(log.streaming(session))
+    lease = log.one(replace(first, lease_id="another")).lease
+    assert lease.remaining_ms == TTL_MS
+
+    log.upgrade()
+    log.machine = integrity.restored(log.machine)
+    log.advance(TTL_MS - 1)
+    assert log.one(log.streaming(session)).remaining_ms == (TTL_MS,)  # this renewal promises nothing
+    log.one(REVOCATIONS[revoked](log.at_ms, lease))
+    log.advance(1)
+    assert isinstance(log.one(log.claiming()), Refused)
+    log.advance(1)
+    assert isinstance(log.one(log.claiming()), CleanupClaimed)
