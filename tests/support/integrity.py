@@ -99,7 +99,8 @@ def check_keeps(state: State) -> None:
     assert (loaded.counts, loaded.weights) == (state.keeps.counts, state.keeps.weights)
     pairs = [(each, block.number) for block in loaded.values() for each in keep_table._fingerprints(block)]
     assert all(number in index.numbers(each) for each, number in pairs), "the index lacks a fingerprint"
-    assert index is None or len(b"".join(index._buckets)) == len(pairs) * index.PAIR.size, "the index has too many"
+    if index is not None:  # nearly all of its 65,536 buckets are empty
+        assert sum(map(len, filter(None, index._buckets))) == len(pairs) * index.PAIR.size, "the index has too many"
     for block in state.keeps.values():
         above, needed = dict(keep_table.FOLDER.iter_unpack(block.folders)), set()
         for folder in {each.folder for each in keep_table.keeps_in(block)}:
