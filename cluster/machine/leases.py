@@ -225,7 +225,7 @@ def repeat_acquire(state: State, operation: AcquireLease, lease_id: str, first_m
         view = view_ended_lease(state, EndedLease(lease_id, *asked, first_ms, EndReason.RELEASED, operation.labels))
     is_active = view.state is _ACTIVE
     if is_active and view.session_id in state.overdue.rows:
-        view = replace(view, remaining_ms=_promised_ms(state, state.leases[lease_id]) - state.clock_ms)
+        view = replace(view, remaining_ms=overdue.promise_left_ms(state, view.session_id))
     return _granted(state, view, state.resources[operation.namespace, operation.resource] if is_active else None)
 
 
@@ -522,7 +522,10 @@ def repeat_open(state: State, operation: OpenSession, session_id: str, first_ms:
     ended = EndedSession(
         session_id, operation.namespace, operation.holder, operation.ttl_ms, first_ms, EndReason.RELEASED
     )
-    return SessionOpened(find_session(state, session_id, state.clock_ms) or view_ended_session(state, ended))
+    view = find_session(state, session_id, state.clock_ms) or view_ended_session(state, ended)
+    if session_id in state.overdue.rows:
+        view = replace(view, remaining_ms=overdue.promise_left_ms(state, session_id))
+    return SessionOpened(view)
 
 
 def renew_session(state: State, session: Session, caller: Caller | None) -> Session:

@@ -105,10 +105,15 @@ def _move(state: State, session: Session, deadline_ms: int) -> None:
 
 
 def promised_ms(state: State, session: Session) -> int:
-    """The deadline on which its holder may rely. It is not in the past."""
+    """The deadline on which its holder may rely."""
     if state.features.silence_waits and (overdue := state.overdue.rows.get(session.id)):
         return max(state.clock_ms, overdue.heard_ms + session.ttl_ms, overdue.promised_ms)
     return session.deadline_ms
+
+
+def promise_left_ms(state: State, session_id: str) -> int:
+    """What the answer to a repeated request tells its holder. The sweep may not have reached the deadline yet."""
+    return max(0, promised_ms(state, state.sessions[session_id]) - state.clock_ms)
 
 
 # -- Who is waited for -------------------------------------------------------------------------------------------------

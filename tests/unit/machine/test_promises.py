@@ -5,6 +5,7 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.machine.operations import CloseSession, ReleaseHolder, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Refused
 from tests.support import integrity
@@ -88,3 +89,35 @@ def test_i1_upgrade_keeps_what_an_overdue_holder_was_told(revoked):
     assert isinstance(log.one(log.claiming()), Refused)
     log.advance(1)
     assert isinstance(log.one(log.claiming()), CleanupClaimed)
+
+
+@pytest.mark.parametrize(("level", "told_ms"), [(10, TTL_MS), (11, 1)])
+def test_i1_repeated_open_tells_only_what_a_revocation_honours(level, told_ms):
+    log = MachineDriver().begin(level=level)
+    session = log.one(first := log.opening(ttl_ms=TTL_MS, request_id="once")).session.id
+    lease = log.one(log.acquiring(session=session, cleanup=file("r"))).lease
+    log.advance(TTL_MS - 1)
+    log.one(log.streaming(session))
+    assert log.one(replace(first, session_id="another")).session.remaining_ms == told_ms
+
+    log.one(REVOCATIONS["session"](log.at_ms, lease))
+    log.advance(told_ms)
+    assert isinstance(log.one(log.claiming()), Refused)
+    log.advance(1)
+    assert isinstance(log.one(log.claiming()), CleanupClaimed)
+
+
+@pytest.mark.parametrize("level", [10, 11])
+def test_repeat_tells_no_negative_time_while_the_sweep_is_behind(level):
+    log = MachineDriver().begin(level=level)
+    log.bounds(Bounds(expirations_per_batch_max=1))
+    log.lease("expires-first", ttl_ms=TTL_MS)
+    session = log.one(opening := log.opening(ttl_ms=TTL_MS, request_id="open")).session.id
+    log.one(acquiring := log.acquiring(session=session, request_id="acquire"))
+    log.advance(TTL_MS - 1)
+    log.one(log.streaming(session))
+
+    log.at_ms += 2 * TTL_MS
+    opened, granted = log.many(replace(opening, session_id="another"), replace(acquiring, lease_id="another"))
+    assert opened.session.active
+    assert (opened.session.remaining_ms, granted.lease.remaining_ms) == (0, 0)
