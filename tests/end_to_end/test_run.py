@@ -40,16 +40,19 @@ LAST = signal.SIGRTMAX
 SIGNALS = sorted(signal.valid_signals() - JOB_CONTROL - FAULTS - {signal.SIGKILL, signal.SIGCHLD, LAST})
 LISTENER = f"""
 import os, signal
+from pathlib import Path
 ours, theirs = os.pipe()
 os.set_blocking(theirs, False)
 signal.set_wakeup_fd(theirs)
 for number in {[*map(int, SIGNALS), int(LAST)]}:
     signal.signal(number, lambda *_: None)
-os.system('{UP.replace("$$", "$PPID")}')
+Path("pid").write_text(str(os.getpid()))
+Path("folder.new").write_text(os.environ.get("TMPDIR", ""))
+os.rename("folder.new", "folder")
 while True:
     print(f"got-{{os.read(ours, 1)[0]}}.", flush=True)
 """
-"""Prints each signal that it gets."""
+"""Prints each signal that it gets. It does `UP` without a shell, which a test would count among the processes."""
 SOCKET_TEST = """
 import socket
 def test_server_answers_on_its_socket(tmp_path):
