@@ -21,6 +21,7 @@ RELEASES = {
     "9c829873": Release("0.3.0", 8),
     "23adda1e": Release("0.4.0", 9),
     "f422cee9": Release("0.5.0", 10),
+    "5cb3d20d": Release("0.6.0", 11),
 }
 *_, NEWEST = RELEASES
 

@@ -19,6 +19,7 @@ from tests.support.waiting import eventually, until
 
 VERSIONS = {commit: each.version for commit, each in RELEASES.items() if each.level >= 7}
 WITHOUT_TICKETS = {"0.1.0", "0.3.0"}
+WITHOUT_SILENCE_WAIT = WITHOUT_TICKETS | {"0.4.0", "0.5.0"}
 CATCH_UP_S = 15
 WRITERS = 4
 DAY_S = 86_400.0
@@ -158,7 +159,7 @@ def variables_of_release(cluster, sources):
 
 @contextmanager
 def open_blocks_of_release(cluster, sources):
-    """The release's client takes no lock, so only its leases protect these blocks."""
+    """A client before 0.6 takes no lock, so only its leases protect these blocks."""
     old, _ = sources
     if old in WITHOUT_TICKETS:
         yield
@@ -214,8 +215,9 @@ async def test_i3_mixed_versions_compute_same_state(cluster, sources):
         garbagetruck.connect(cluster.endpoints, timeout=30) as truck,
         truck.session(holder="indexer", ttl=60.0) as session,
     ):
-        with pytest.raises(FeatureNotEnabled):
-            await truck.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=1))
+        if old in WITHOUT_SILENCE_WAIT:
+            with pytest.raises(FeatureNotEnabled):
+                await truck.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=1))
         load = Load(truck, session, cluster.files)
         async with asyncio.TaskGroup() as writers:
             for _ in range(WRITERS):

@@ -581,10 +581,16 @@ NEW_IN_0_4 = [
 NEW_IN_0_5 = [
     *_variants("cleanup resume --end-wait --yes"),
 ]
+NEW_IN_0_6 = [
+    *_variants("namespace set n --silence-wait 30m --scratch-grace 10s"),
+    *_variants("resource list --state in_doubt"),
+    Case("lease acquire r s --ttl 1m --holder h --existing", given=ACTIVE, masked=CLOCK),
+]
 RELEASES = {
     "9c829873": CASES_OF_0_3,
     "23adda1e": CASES_OF_0_3 + NEW_IN_0_4,
     "f422cee9": CASES_OF_0_3 + NEW_IN_0_4 + NEW_IN_0_5,
+    "5cb3d20d": CASES_OF_0_3 + NEW_IN_0_4 + NEW_IN_0_5 + NEW_IN_0_6,
 }
 """The cases in each release's record."""
 
