@@ -145,7 +145,9 @@ class Truck(Leases, TemporaryCalls, Openable):
 
         A grant for a part of the cluster sees only `name`, `kind` and `per_host` of the handlers that it may use.
         """
-        answer = await self._caller.read(timeout, cleanup_pb2.ListHandlersRequest)
+        answer = await self._caller.read(
+            lambda stubs: stubs.cleanup.ListHandlers, timeout, cleanup_pb2.ListHandlersRequest
+        )
         return records_of(Handler, answer.message.handlers)
 
     async def inspect_targets(
@@ -160,12 +162,17 @@ class Truck(Leases, TemporaryCalls, Openable):
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
         """The cluster at a glance, as the asked node sees it, also when there is no leader."""
-        answer = await self._caller.read(timeout, cluster_pb2.GetStatusRequest)
+        answer = await self._caller.read(lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest)
         return cluster_status(answer.message)
 
     async def members(self, *, stale: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
         """The nodes of the cluster, by rising id."""
-        answer = await self._caller.read(timeout, cluster_pb2.ListMembersRequest, consistency=consistency(stale=stale))
+        answer = await self._caller.read(
+            lambda stubs: stubs.cluster.ListMembers,
+            timeout,
+            cluster_pb2.ListMembersRequest,
+            consistency=consistency(stale=stale),
+        )
         return records_of(Member, answer.message.members)
 
     async def add_member(
@@ -186,6 +193,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         `MemberExists`, `MembershipChangePending`.
         """
         answer = await self._caller.mutate(
+            lambda stubs: stubs.cluster.AddMember,
             timeout,
             cluster_pb2.AddMemberRequest,
             member=cluster_pb2.Member(id=member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id),
@@ -197,7 +205,9 @@ class Truck(Leases, TemporaryCalls, Openable):
 
         Raises `MemberNotFound`, `MembershipChangePending`, `LastVoter`, `QuorumAtRisk`.
         """
-        answer = await self._caller.mutate(timeout, cluster_pb2.RemoveMemberRequest, member_id=member_id)
+        answer = await self._caller.mutate(
+            lambda stubs: stubs.cluster.RemoveMember, timeout, cluster_pb2.RemoveMemberRequest, member_id=member_id
+        )
         return record_of(Member, answer.message.member)
 
     async def transfer_leadership(self, to: str = "", *, timeout: float | None = None) -> str:
@@ -205,8 +215,10 @@ class Truck(Leases, TemporaryCalls, Openable):
 
         Raises `MemberNotFound`, `TransferFailed`.
         """
-        answer = await self._caller.mutate(timeout, cluster_pb2.TransferLeadershipRequest, member_id=to)
-        return str(answer.message.leader_id)
+        answer = await self._caller.mutate(
+            lambda stubs: stubs.cluster.TransferLeadership, timeout, cluster_pb2.TransferLeadershipRequest, member_id=to
+        )
+        return answer.message.leader_id
 
     def list_events(
         self,
@@ -221,6 +233,7 @@ class Truck(Leases, TemporaryCalls, Openable):
     ) -> Listing[Event]:
         """List the recent events that match every filter given, the newest first. `timeout` is for each page."""
         return self._caller.listing(
+            lambda stubs: stubs.event.ListEvents,
             timeout,
             lambda: self._caller.request(
                 event_pb2.ListEventsRequest,

@@ -138,7 +138,7 @@ class Keeps:
         self.may_be_connecting = True
         with suppress(GarbageTruckError):
             with suppress(Refused):
-                await self._caller.read(ASK_EVERY_S, WhoAmIRequest)
+                await self._caller.read(lambda stubs: stubs.access.WhoAmI, ASK_EVERY_S, WhoAmIRequest)
             self._asks_left -= 1
             self.may_be_connecting = False
 
@@ -182,7 +182,9 @@ class Keeps:
 
     async def _look_up(self, key: Key, kept: Kept) -> bool:
         with suppress(Refused):
-            answer = await self._caller_in(key[0]).read(None, GetLeaseRequest, lease_id=kept.lease_id)
+            answer = await self._caller_in(key[0]).read(
+                lambda stubs: stubs.lease.GetLease, None, GetLeaseRequest, lease_id=kept.lease_id
+            )
             kept.token = answer.message.lease.fencing_token
             self.note((key[0], answer.message.lease.resource), kept, kept.incarnation)
         self.forget(key)
@@ -193,6 +195,7 @@ class Keeps:
 
     async def _send(self, namespace: str, name: str, kept: Kept) -> Reply[KeepResponse]:
         return await self._caller_in(namespace).mutate(
+            lambda stubs: stubs.temporary.Keep,
             None,
             KeepRequest,
             holder=kept.holder,

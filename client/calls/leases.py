@@ -171,7 +171,9 @@ class Leases(ShortTracebacks):
         """
         errors: list[GarbageTruckError | None] = [None] * len(requests)
         for start, items in batches(await self._with_holders(requests, timeout)):
-            answer = await self._caller.read(timeout, lease_pb2.CheckAcquiresRequest, items=items)
+            answer = await self._caller.read(
+                lambda stubs: stubs.lease.CheckAcquires, timeout, lease_pb2.CheckAcquiresRequest, items=items
+            )
             for each in answer.message.errors:
                 errors[start + each.index] = error_of_status(each.status)
         return errors
@@ -304,10 +306,11 @@ class Leases(ShortTracebacks):
         The cleanups wait for what was left of the leases. The holder itself says `on_behalf=False`. Where access is
         enforced, ending another holder's leases needs a `reason`. The count leaves out attempts whose answer was lost.
         """
-        released: int = 0
+        released = 0
         left: int | None = None
         while True:
             answer = await self._caller.mutate(
+                lambda stubs: stubs.lease.BatchRelease,
                 timeout,
                 lease_pb2.BatchReleaseRequest,
                 holder=holder,
@@ -324,7 +327,11 @@ class Leases(ShortTracebacks):
     async def get_lease(self, lease_id: str, *, stale: bool = False, timeout: float | None = None) -> Lease:
         """Read one lease, also for some time after it ended; raises `LeaseNotFound`. Prolongs nothing."""
         answer = await self._caller.read(
-            timeout, lease_pb2.GetLeaseRequest, consistency=consistency(stale=stale), lease_id=lease_id
+            lambda stubs: stubs.lease.GetLease,
+            timeout,
+            lease_pb2.GetLeaseRequest,
+            consistency=consistency(stale=stale),
+            lease_id=lease_id,
         )
         return self._held.read(answer.message.lease, answer.sent_ns)
 
@@ -341,6 +348,7 @@ class Leases(ShortTracebacks):
     ) -> Listing[Lease]:
         """List the active leases that match every filter given. `timeout` is for each page."""
         return self._caller.listing(
+            lambda stubs: stubs.lease.ListLeases,
             timeout,
             lambda: self._caller.request(
                 lease_pb2.ListLeasesRequest,
@@ -359,6 +367,7 @@ class Leases(ShortTracebacks):
     ) -> Listing[Holder]:
         """List the holders that have active leases. `timeout` is for each page."""
         return self._caller.listing(
+            lambda stubs: stubs.lease.ListHolders,
             timeout,
             lambda: self._caller.request(
                 lease_pb2.ListHoldersRequest, consistency=consistency(stale=stale), holder=holder
@@ -580,7 +589,13 @@ class LeaseCalls(Service):
         """Acquire one batch made by `batches`."""
         if field := max(_newer_field(each) or (each.request_id and "an item's request_id") for each in items):
             timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
-        answer = await self._caller.mutate(timeout, lease_pb2.BatchAcquireRequest, request_id=request_id, items=items)
+        answer = await self._caller.mutate(
+            lambda stubs: stubs.lease.BatchAcquire,
+            timeout,
+            lease_pb2.BatchAcquireRequest,
+            request_id=request_id,
+            items=items,
+        )
         for item, result in zip(items, answer.message.results, strict=False):
             if item.labels and result.HasField("lease") and not result.lease.labels:  # a large answer leaves them out
                 result.lease.labels.update(item.labels)
@@ -591,6 +606,7 @@ class LeaseCalls(Service):
     ) -> Reply[lease_pb2.BatchRenewResponse]:
         """Renew a batch, or one page of a holder's leases. `ttl` 0 keeps each lease's own."""
         return await self._caller.mutate(
+            lambda stubs: stubs.lease.BatchRenew,
             timeout,
             lease_pb2.BatchRenewRequest,
             lease_ids=ids,
@@ -622,6 +638,7 @@ class LeaseCalls(Service):
         is_own: bool = False,
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
         return await self._caller.mutate(
+            lambda stubs: stubs.lease.BatchRelease,
             timeout,
             lease_pb2.BatchReleaseRequest,
             lease_ids=ids,
@@ -636,6 +653,7 @@ class LeaseCalls(Service):
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
         """Release, on behalf of their holder, the leases that these acquires may have made."""
         return await self._caller.mutate(
+            lambda stubs: stubs.lease.BatchRelease,
             timeout,
             lease_pb2.BatchReleaseRequest,
             session_id=session_id,

@@ -75,14 +75,23 @@ class Sessions(Service):
     async def call_close(self, session_id: str, timeout: float | None, *, on_behalf: bool, actor: str = "") -> int:
         """A holder names no `actor`. That would make its close an operator's, which overrules the locks of blocks."""
         answer = await self._caller.mutate(
-            timeout, session_pb2.CloseSessionRequest, session_id=session_id, on_behalf=on_behalf, actor=actor
+            lambda stubs: stubs.session.CloseSession,
+            timeout,
+            session_pb2.CloseSessionRequest,
+            session_id=session_id,
+            on_behalf=on_behalf,
+            actor=actor,
         )
-        return int(answer.message.lease_count)
+        return answer.message.lease_count
 
     async def get(self, session_id: str, *, stale: bool = False, timeout: float | None = None) -> SessionRecord:
         """Read one session, also for some time after it ended; raises `SessionNotFound`."""
         answer = await self._caller.read(
-            timeout, session_pb2.GetSessionRequest, consistency=consistency(stale=stale), session_id=session_id
+            lambda stubs: stubs.session.GetSession,
+            timeout,
+            session_pb2.GetSessionRequest,
+            consistency=consistency(stale=stale),
+            session_id=session_id,
         )
         return record_of(SessionRecord, answer.message.session)
 
@@ -91,6 +100,7 @@ class Sessions(Service):
     ) -> Listing[SessionRecord]:
         """List the active sessions, of one holder or of all. `timeout` is for each page."""
         return self._caller.listing(
+            lambda stubs: stubs.session.ListSessions,
             timeout,
             lambda: self._caller.request(
                 session_pb2.ListSessionsRequest, consistency=consistency(stale=stale), holder=holder
@@ -104,6 +114,7 @@ class Sessions(Service):
     ) -> Reply[session_pb2.OpenSessionResponse]:
         """As `open`, but return the response with its send times. All calls that replace one session open one."""
         return await self._caller.mutate(
+            lambda stubs: stubs.session.OpenSession,
             timeout,
             session_pb2.OpenSessionRequest,
             request_id=replaces and f"after-{replaces}",
@@ -133,7 +144,11 @@ class Resources(Service):
     async def get(self, resource: str, *, stale: bool = False, timeout: float | None = None) -> Resource:
         """Read one resource with its leases and holds; raises `ResourceNotFound`."""
         answer = await self._caller.read(
-            timeout, resource_pb2.GetResourceRequest, consistency=consistency(stale=stale), resource=resource
+            lambda stubs: stubs.resource.GetResource,
+            timeout,
+            resource_pb2.GetResourceRequest,
+            consistency=consistency(stale=stale),
+            resource=resource,
         )
         return record_of(Resource, answer.message.resource)
 
@@ -161,6 +176,7 @@ class Resources(Service):
             return records_of(Resource, page.resources)
 
         return self._caller.listing(
+            lambda stubs: stubs.resource.ListResources,
             timeout,
             lambda: self._caller.request(
                 resource_pb2.ListResourcesRequest,
@@ -193,6 +209,7 @@ class Resources(Service):
         if duration is not None and duration_ms <= 0:
             raise invalid("duration", f"is {duration!r}; give at least a millisecond, or None for a hold without end")
         answer = await self._caller.mutate(
+            lambda stubs: stubs.resource.Hold,
             timeout,
             resource_pb2.HoldRequest,
             resource=resource,
@@ -207,11 +224,13 @@ class Resources(Service):
                 "version 0.4; remove it when its time is over",
                 metadata={"hold_id": placed.hold_id},
             )
-        return str(placed.hold_id)
+        return placed.hold_id
 
     async def unhold(self, resource: str, hold_id: str, *, timeout: float | None = None) -> None:
         """Take a hold away; raises `ResourceNotFound`, `HoldNotFound`."""
-        await self._caller.mutate(timeout, resource_pb2.UnholdRequest, resource=resource, hold_id=hold_id)
+        await self._caller.mutate(
+            lambda stubs: stubs.resource.Unhold, timeout, resource_pb2.UnholdRequest, resource=resource, hold_id=hold_id
+        )
 
     async def forget(
         self,
@@ -228,6 +247,7 @@ class Resources(Service):
         `HoldConflict`.
         """
         await self._caller.mutate(
+            lambda stubs: stubs.resource.Forget,
             timeout,
             resource_pb2.ForgetRequest,
             resource=resource,
@@ -240,13 +260,22 @@ class Resources(Service):
     async def explain(self, resource: str, *, stale: bool = False, timeout: float | None = None) -> Story:
         """Explain why a resource was, was not, or will be cleaned; raises `ResourceNotFound` if nothing is known."""
         answer = await self._caller.read(
-            timeout, resource_pb2.ExplainRequest, consistency=consistency(stale=stale), resource=resource
+            lambda stubs: stubs.resource.Explain,
+            timeout,
+            resource_pb2.ExplainRequest,
+            consistency=consistency(stale=stale),
+            resource=resource,
         )
         return record_of(Story, answer.message)
 
     async def bound_stories(self, age: Duration, *, timeout: float | None = None) -> None:
         """Forget what ended more than `age` seconds ago, in the whole cluster. `Truck.status` shows the setting."""
-        await self._caller.mutate(timeout, resource_pb2.BoundStoriesRequest, age_ms=milliseconds(age, "age"))
+        await self._caller.mutate(
+            lambda stubs: stubs.resource.BoundStories,
+            timeout,
+            resource_pb2.BoundStoriesRequest,
+            age_ms=milliseconds(age, "age"),
+        )
 
 
 class Cleanups(Service):
@@ -258,7 +287,11 @@ class Cleanups(Service):
         Raises `ResourceNotFound`, or `CleanupNotFound` if the resource has holders or no cleanup.
         """
         answer = await self._caller.read(
-            timeout, cleanup_pb2.GetCleanupRequest, consistency=consistency(stale=stale), resource=resource
+            lambda stubs: stubs.cleanup.GetCleanup,
+            timeout,
+            cleanup_pb2.GetCleanupRequest,
+            consistency=consistency(stale=stale),
+            resource=resource,
         )
         return record_of(PendingCleanup, answer.message.cleanup)
 
@@ -290,6 +323,7 @@ class Cleanups(Service):
         they have a zone). Old ones are forgotten: each `Page`, and `Truck.status`, says how far back it reaches.
         """
         return self._caller.listing(
+            lambda stubs: stubs.cleanup.ListCleanups,
             timeout,
             lambda: self._caller.request(
                 cleanup_pb2.ListCleanupsRequest,
@@ -345,6 +379,7 @@ class Cleanups(Service):
         while True:
             try:
                 answer = await self._caller.read(
+                    lambda stubs: stubs.cleanup.ListHistory,
                     timeout,
                     history_pb2.ListHistoryRequest,
                     all_namespaces=all_namespaces,
@@ -393,6 +428,7 @@ class Cleanups(Service):
             return records_of(PendingCleanup, page.cleanups)
 
         return self._caller.listing(
+            lambda stubs: stubs.cleanup.Preview,
             timeout,
             lambda: self._caller.request(
                 cleanup_pb2.PreviewRequest,
@@ -421,11 +457,20 @@ class Cleanups(Service):
             if error is not None:
                 raise error
             return
-        await self._caller.mutate(timeout, cleanup_pb2.RetryRequest, resource=resource, actor=actor)
+        await self._caller.mutate(
+            lambda stubs: stubs.cleanup.Retry, timeout, cleanup_pb2.RetryRequest, resource=resource, actor=actor
+        )
 
     async def discard(self, resource: str, *, reason: str = "", actor: str = "", timeout: float | None = None) -> None:
         """Abandon a dead letter and forget its resource; raises `ResourceNotFound`, `NotDeadLetter`."""
-        await self._caller.mutate(timeout, cleanup_pb2.DiscardRequest, resource=resource, reason=reason, actor=actor)
+        await self._caller.mutate(
+            lambda stubs: stubs.cleanup.Discard,
+            timeout,
+            cleanup_pb2.DiscardRequest,
+            resource=resource,
+            reason=reason,
+            actor=actor,
+        )
 
     async def settle(
         self,
@@ -444,6 +489,7 @@ class Cleanups(Service):
         `ResourceInUse`, `HoldConflict`, and `NotDeadLetter` (during the grace, or for RETRY of anything else).
         """
         answer = await self._caller.mutate(
+            lambda stubs: stubs.cleanup.Settle,
             timeout,
             cleanup_pb2.SettleRequest,
             resource=resource,
@@ -452,7 +498,7 @@ class Cleanups(Service):
             actor=actor,
             generation=generation,
         )
-        return bool(answer.message.waits)
+        return answer.message.waits
 
     async def now(
         self, resource: str, *, reason: str, actor: str = "", generation: int = 0, timeout: float | None = None
@@ -480,6 +526,7 @@ class Cleanups(Service):
         `retarget` goes with RETRY, as for `retry`. Returns an error, or None, for each.
         """
         answer = await self._caller.mutate(
+            lambda stubs: stubs.cleanup.BatchSettle,
             timeout,
             cleanup_pb2.BatchSettleRequest,
             verdict=verdict_value(verdict),
@@ -500,7 +547,13 @@ class Cleanups(Service):
 
     async def pause(self, *, all_namespaces: bool = False, reason: str = "", timeout: float | None = None) -> None:
         """Stop new claims, in this namespace or in the whole cluster. Running attempts continue."""
-        await self._caller.mutate(timeout, cleanup_pb2.PauseRequest, all_namespaces=all_namespaces, reason=reason)
+        await self._caller.mutate(
+            lambda stubs: stubs.cleanup.Pause,
+            timeout,
+            cleanup_pb2.PauseRequest,
+            all_namespaces=all_namespaces,
+            reason=reason,
+        )
 
     async def resume(
         self,
@@ -519,6 +572,7 @@ class Cleanups(Service):
         if end_wait:  # an older node would lift a pause instead
             timeout = await self._caller.require_level(END_WAIT_LEVEL, "end_wait", timeout)
         await self._caller.mutate(
+            lambda stubs: stubs.cleanup.Resume,
             timeout,
             cleanup_pb2.ResumeRequest,
             all_namespaces=all_namespaces,
@@ -529,11 +583,19 @@ class Cleanups(Service):
 
     async def close_breaker(self, handler: str, *, reason: str = "", timeout: float | None = None) -> None:
         """Close a handler's circuit breaker in the whole cluster; raises `NotPaused`."""
-        await self._caller.mutate(timeout, cleanup_pb2.CloseBreakerRequest, handler=handler, reason=reason)
+        await self._caller.mutate(
+            lambda stubs: stubs.cleanup.CloseBreaker,
+            timeout,
+            cleanup_pb2.CloseBreakerRequest,
+            handler=handler,
+            reason=reason,
+        )
 
     async def accept_stores(self, *handlers: str, timeout: float | None = None) -> tuple[AcceptedStores, ...]:
         """Let these handlers clean where they lead now, because their things have moved. Raises `StoresDiffer`."""
-        answer = await self._caller.mutate(timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers)
+        answer = await self._caller.mutate(
+            lambda stubs: stubs.cleanup.AcceptStores, timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers
+        )
         return records_of(AcceptedStores, answer.message.handlers)
 
     async def set_fleet_brake(
@@ -546,9 +608,14 @@ class Cleanups(Service):
     ) -> int:
         """Change the given settings of the fleet's brake. Returns its revision."""
         answer = await self._caller.mutate(
-            timeout, cleanup_pb2.SetFleetBrakeRequest, enabled=enabled, holders_min=holders_min, share=share
+            lambda stubs: stubs.cleanup.SetFleetBrake,
+            timeout,
+            cleanup_pb2.SetFleetBrakeRequest,
+            enabled=enabled,
+            holders_min=holders_min,
+            share=share,
         )
-        return int(answer.message.revision)
+        return answer.message.revision
 
 
 def _wall_ms(moment: dt.datetime | None) -> int:
@@ -561,13 +628,18 @@ class Namespaces(Service):
     async def get(self, name: str = "", *, stale: bool = False, timeout: float | None = None) -> Namespace:
         """Read one namespace; raises `NamespaceNotFound`. Empty: the one that this truck is in."""
         answer = await self._caller.read(
-            timeout, namespace_pb2.NamespaceServiceGetRequest, namespace=name, consistency=consistency(stale=stale)
+            lambda stubs: stubs.namespace.Get,
+            timeout,
+            namespace_pb2.NamespaceServiceGetRequest,
+            namespace=name,
+            consistency=consistency(stale=stale),
         )
         return record_of(Namespace, answer.message.namespace)
 
     def list(self, *, page_size: int = 0, stale: bool = False, timeout: float | None = None) -> Listing[Namespace]:
         """List all namespaces, ordered by name. `timeout` is for each page."""
         return self._caller.listing(
+            lambda stubs: stubs.namespace.List,
             timeout,
             lambda: self._caller.request(
                 namespace_pb2.NamespaceServiceListRequest, consistency=consistency(stale=stale)
@@ -595,6 +667,7 @@ class Namespaces(Service):
             if getattr(cleanup, setting, None) is not None:  # an older node would ignore it
                 timeout = await self._caller.require_level(level, setting, timeout)
         answer = await self._caller.mutate(
+            lambda stubs: stubs.namespace.Set,
             timeout,
             namespace_pb2.NamespaceServiceSetRequest,
             namespace=name,
@@ -603,11 +676,13 @@ class Namespaces(Service):
             brake=build_message("brake", namespace_pb2.Brake, **asdict(brake)) if brake else None,
             revision=revision,
         )
-        return int(answer.message.revision)
+        return answer.message.revision
 
     async def delete(self, name: str, *, timeout: float | None = None) -> None:
         """Remove a namespace without resources and sessions. Raises `NamespaceNotFound`, `NamespaceNotEmpty`."""
-        await self._caller.mutate(timeout, namespace_pb2.NamespaceServiceDeleteRequest, namespace=name)
+        await self._caller.mutate(
+            lambda stubs: stubs.namespace.Delete, timeout, namespace_pb2.NamespaceServiceDeleteRequest, namespace=name
+        )
 
     async def set_limits(
         self,
@@ -624,6 +699,7 @@ class Namespaces(Service):
         Lowering `keeps_mib_max` forgets the oldest keeps, and 0 forgets all.
         """
         await self._caller.mutate(
+            lambda stubs: stubs.cluster.SetLimits,
             timeout,
             cluster_pb2.SetLimitsRequest,
             namespaces_max=namespaces_max,
@@ -639,10 +715,12 @@ class Access(Service):
 
     async def who(self, *, timeout: float | None = None) -> Identity:
         """Show this client's grant. Raises `Unauthenticated`."""
-        answer = await self._caller.read(timeout, access_pb2.WhoAmIRequest)
+        answer = await self._caller.read(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
         return record_of(Identity, answer.message)
 
     async def check(self, content: bytes, *, timeout: float | None = None) -> GrantsCheck:
         """Say what a grants file with this content would do. Changes nothing. Raises `InvalidArgument`."""
-        answer = await self._caller.read(timeout, access_pb2.CheckGrantsRequest, content=content)
+        answer = await self._caller.read(
+            lambda stubs: stubs.access.CheckGrants, timeout, access_pb2.CheckGrantsRequest, content=content
+        )
         return record_of(GrantsCheck, answer.message)

@@ -74,7 +74,9 @@ class Snapshots(Service):
         `StorageAbsent`, `StorageRefused`, `MemberNotFound`, `FeatureNotEnabled`, `Unavailable`.
         """
         if not member_id:
-            status = await self._caller.read(timeout, cluster_pb2.GetStatusRequest)
+            status = await self._caller.read(
+                lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest
+            )
             member_id = status.message.header.node_id
         request_id = request_id or self._caller.world.new_request_id()
         loop = asyncio.get_running_loop()
@@ -82,7 +84,11 @@ class Snapshots(Service):
         while True:
             try:
                 answer = await self._caller.mutate(
-                    timeout, cluster_pb2.CreateSnapshotRequest, request_id=request_id, member_id=member_id
+                    lambda stubs: stubs.cluster.CreateSnapshot,
+                    timeout,
+                    cluster_pb2.CreateSnapshotRequest,
+                    request_id=request_id,
+                    member_id=member_id,
                 )
             except OutcomeUnknown:
                 if loop.time() + REPEAT_S >= deadline:
@@ -97,6 +103,7 @@ class Snapshots(Service):
         Raises `StorageAbsent`, `StorageRefused`, `Unavailable`.
         """
         return self._caller.listing(
+            lambda stubs: stubs.cluster.ListSnapshots,
             timeout,
             cluster_pb2.ListSnapshotsRequest,
             lambda answer: records_of(Snapshot, answer.message.snapshots),
@@ -127,7 +134,7 @@ class Snapshots(Service):
 
         The file is complete only if no exception follows. `timeout` is for finding a node. Raises `Unavailable`.
         """
-        await self._caller.read(timeout, cluster_pb2.GetStatusRequest)
+        await self._caller.read(lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest)
         responses = self._caller.connection.stream(
             lambda stubs: stubs.cluster.SaveSnapshot,
             cluster_pb2.SaveSnapshotRequest(),

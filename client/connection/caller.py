@@ -9,8 +9,7 @@ import datetime as dt
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
-from functools import cache, wraps
-from operator import attrgetter
+from functools import wraps
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -30,7 +29,7 @@ from garbagetruck.client.errors import (
     invalid,
 )
 from garbagetruck.client.world import World, own_holder
-from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, header_pb2
+from garbagetruck.v1 import access_pb2, cluster_pb2, header_pb2
 
 P = ParamSpec("P")
 MadeT = TypeVar("MadeT")
@@ -103,7 +102,14 @@ class _Mutation(Protocol):
     request_id: str
 
 
+class _PageResponse(Protocol):
+    next_page_token: str
+
+
+MutationT = TypeVar("MutationT", bound=_Mutation)
+MessageT = TypeVar("MessageT", bound=Message)
 RequestT = TypeVar("RequestT")
+ResponseT = TypeVar("ResponseT")
 ItemT = TypeVar("ItemT")
 MethodT = TypeVar("MethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -168,26 +174,37 @@ class Caller:
         return build_message("", make, *args, **kwargs)
 
     async def mutate(
-        self, timeout: float | None, make: Callable[P, _Mutation], *args: P.args, **kwargs: P.kwargs
-    ) -> Reply[Any]:
+        self,
+        select: Unary[MutationT, ResponseT],
+        timeout: float | None,
+        make: Callable[P, MutationT],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Reply[ResponseT]:
         """Build and send a mutation. It gets a request id unless it has one."""
         request = self.request(make, *args, **kwargs)
         if not request.request_id:
             request.request_id = self.world.new_request_id()
-        return await self.connection.call(_method_of(make), request, timeout_s=self.within_s(timeout), mutates=True)
+        return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=True)
 
     async def read(
-        self, timeout: float | None, make: Callable[P, Message], *args: P.args, **kwargs: P.kwargs
-    ) -> Reply[Any]:
+        self,
+        select: Unary[RequestT, ResponseT],
+        timeout: float | None,
+        make: Callable[P, RequestT],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Reply[ResponseT]:
         """Build and send a request that changes nothing."""
         request = self.request(make, *args, **kwargs)
-        return await self.connection.call(_method_of(make), request, timeout_s=self.within_s(timeout), mutates=False)
+        return await self.connection.call(select, request, timeout_s=self.within_s(timeout), mutates=False)
 
     def listing(
         self,
+        select: Unary[MessageT, ResponseT],
         timeout: float | None,
-        request: Callable[[], Message],
-        items: Callable[[Reply[Any]], tuple[ItemT, ...]],
+        request: Callable[[], MessageT],
+        items: Callable[[Reply[ResponseT]], tuple[ItemT, ...]],
         page_size: int,
     ) -> Listing[ItemT]:
         """Page through a list method. `request` builds the request but for its page size and token.
@@ -198,10 +215,9 @@ class Caller:
         async def fetch(size: int, token: str) -> Page[ItemT]:
             paged = request()
             paged.MergeFrom(build_message("", type(paged), page_size=size, page_token=token))
-            method = _method_of(cast("type", type(paged)))
-            answer = await self.connection.call(method, paged, timeout_s=self.within_s(timeout), mutates=False)
+            answer = await self.connection.call(select, paged, timeout_s=self.within_s(timeout), mutates=False)
             reach = (getattr(answer.message, name, 0) for name in ("record_since_ms", "record_since_wall_ms"))
-            return Page(items(answer), answer.message.next_page_token, *reach)
+            return Page(items(answer), cast("_PageResponse", answer.message).next_page_token, *reach)
 
         return Listing(fetch, page_size)
 
@@ -217,7 +233,9 @@ class Caller:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
         try:
-            response = await self._ask_first(within_s, cluster_pb2.ListMembersRequest)
+            response = await self._ask_first(
+                lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
+            )
         except Unauthenticated:  # such a node knows the field, and must see the call as a sign of life (I12)
             return deadline - loop.time()
         if response.header.feature_level < level:
@@ -230,27 +248,20 @@ class Caller:
             allowed: Sequence[str] = ()
             if self.connection.has_credentials:
                 with suppress(FeatureNotBuilt):
-                    who = await self._ask_first(timeout, access_pb2.WhoAmIRequest)
+                    who = await self._ask_first(lambda stubs: stubs.access.WhoAmI, timeout, access_pb2.WhoAmIRequest)
                     allowed = who.grant.holders
             names = [each[:-1] + own_holder() for each in allowed if each.endswith("*")]
             self._holder = next(iter(names or allowed), own_holder())
         return self._holder
 
-    async def _ask_first(self, timeout: float | None, make: Callable[[], Message]) -> Any:
+    async def _ask_first(
+        self, select: Unary[RequestT, ResponseT], timeout: float | None, make: Callable[[], RequestT]
+    ) -> ResponseT:
         """Read what a mutation depends on. If that gets no answer, the mutation was certainly not applied."""
         try:
-            return (await self.read(timeout, make)).message
+            return (await self.read(select, timeout, make)).message
         except (DeadlineExceeded, OutcomeUnknown) as error:
             raise Unavailable(error.message) from error
-
-
-@cache
-def _method_of(request: Any) -> Unary[Any, Any]:
-    """Each method of the API has a request of its own. That of the history lies apart from its service."""
-    files = (request.DESCRIPTOR.file, cleanup_pb2.DESCRIPTOR)
-    methods = (each for file in files for service in file.services_by_name.values() for each in service.methods)
-    method = next(each for each in methods if each.input_type is request.DESCRIPTOR)
-    return attrgetter(f"{method.containing_service.name.removesuffix('Service').lower()}.{method.name}")
 
 
 class Service(ShortTracebacks):

@@ -131,7 +131,9 @@ class Leasing:
 
     async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
         def call() -> Awaitable[Reply[FindFolderResponse]]:
-            return self.caller.read(None, FindFolderRequest, place=place, for_folders=for_folders)
+            return self.caller.read(
+                lambda stubs: stubs.temporary.FindFolder, None, FindFolderRequest, place=place, for_folders=for_folders
+            )
 
         key = (None if place is None else place.SerializeToString(), for_folders)
         return await self._once(key, partial(self._in_turn, call))
@@ -151,7 +153,7 @@ class Leasing:
     ) -> FindOwnerResponse:
         asked: dict[str, Any] = {"place": place, "ticket": ticket, "lease_id": lease_id}
         return await self._in_turn(
-            lambda: self.caller.read(timeout, FindOwnerRequest, **asked),
+            lambda: self.caller.read(lambda stubs: stubs.temporary.FindOwner, timeout, FindOwnerRequest, **asked),
             timeout,
         )
 
@@ -221,7 +223,9 @@ class Leasing:
     async def _send_keep(self, request: KeepRequest, timeout: float | None) -> KeepResponse:
         request.holder = await self._holder()
         fields = {field.name: value for field, value in request.ListFields()}
-        return await self._in_turn(lambda: self.caller.mutate(timeout, KeepRequest, **fields), timeout)
+        return await self._in_turn(
+            lambda: self.caller.mutate(lambda stubs: stubs.temporary.Keep, timeout, KeepRequest, **fields), timeout
+        )
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 
@@ -233,10 +237,10 @@ class Leasing:
 
     async def hand_over(self, fields: dict[str, Any], timeout: float | None) -> str:
         answer = await self._in_turn(
-            lambda: self.caller.mutate(timeout, HandOverRequest, **fields),
+            lambda: self.caller.mutate(lambda stubs: stubs.temporary.HandOver, timeout, HandOverRequest, **fields),
             timeout,
         )
-        return str(answer.ticket)
+        return answer.ticket
 
     async def take_back(self, fields: dict[str, Any], timeout: float) -> None:
         """End the ticket of a `hand_over` whose answer nobody got.
@@ -253,7 +257,9 @@ class Leasing:
 
     async def end_ticket(self, ticket: str, timeout: float | None = None) -> None:
         await self._in_turn(
-            lambda: self.caller.mutate(timeout, EndTicketRequest, ticket=ticket),
+            lambda: self.caller.mutate(
+                lambda stubs: stubs.temporary.EndTicket, timeout, EndTicketRequest, ticket=ticket
+            ),
             timeout,
         )
 

@@ -449,7 +449,7 @@ async def test_cleanups_of_a_keep_are_checked(api, earlier_token):
     cleanups = [CleanupMessage(handler="media", parameters={"key": "ours/\x00"})]
     asked = {"resource": "r", "cleanups": cleanups, "earlier_token": earlier_token}
     with pytest.raises(garbagetruck.InvalidArgument, match="cleanup"):
-        await api.admin.leasing.caller.mutate(None, KeepRequest, **asked)
+        await api.admin.leasing.caller.mutate(lambda stubs: stubs.temporary.Keep, None, KeepRequest, **asked)
 
 
 async def test_i14_client_that_is_opened_again_repeats_its_keeps(api):
