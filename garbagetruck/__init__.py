@@ -123,7 +123,7 @@ __version__ = "0.6.0"
 _CLIENT_NAMES = frozenset(__all__) - {"__version__"}
 
 
-def __getattr__(name: str) -> object:
+def _resolve(name: str) -> object:
     """Resolve a public client name at its first use; any other name is an `AttributeError`."""
     if name not in _CLIENT_NAMES:
         message = f"module {__name__!r} has no attribute {name!r}"
@@ -131,6 +131,10 @@ def __getattr__(name: str) -> object:
     value: object = getattr(import_module("garbagetruck.client"), name)
     globals()[name] = value
     return value
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name from a module with this hook
+    __getattr__ = _resolve
 
 
 def __dir__() -> list[str]:

@@ -24,8 +24,12 @@ pytest_plugins = ["garbagetruck.testing.fixtures"]
 _MODULES = {"Cluster": "cluster", "Task": "functions"}
 
 
-def __getattr__(name: str) -> object:
-    """These import the client, which the node's process does not need."""
+def _resolve(name: str) -> object:
+    """Import a public name at its first use. These need the client, which the node's process does not need."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name from a module with this hook
+    __getattr__ = _resolve
