@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 
 from garbagetruck.base.printing import printable, without_tickets
-from garbagetruck.v1.error_pb2 import ErrorReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,32 +283,75 @@ def invalid(field: str, problem: str) -> InvalidArgument:
     return InvalidArgument(message, violations=(FieldViolation(field, message),))
 
 
-_NAMED_OTHERWISE = {
-    "NOT_LEADER": Unavailable,
-    "NO_LEADER": Unavailable,
-    "NO_QUORUM": Unavailable,
-    "OVERLOADED": Unavailable,
-    "RATE_LIMITED": Unavailable,
-    "DRAINING": Unavailable,
-    "DEADLINE_NOT_SEALED": Unavailable,
-    "STARTING": Unavailable,
-    "REQUEST_TABLE_FULL": Unavailable,
-    "STORAGE_AWAY": Unavailable,
-    "SNAPSHOT_NOT_TAKEN": Unavailable,
-    "MEMBER_UNREACHABLE": Unavailable,
-    "HANDLER_DISABLED": Unavailable,
-    "OWNER_UNKNOWN": Unavailable,
-    "TICKET_LOST": PreconditionFailed,
-    "EVENT_INDEX_TOO_OLD": EventsLost,
-    "INTERNAL": ServerFault,
-}
 BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
     {
-        reason: _NAMED_OTHERWISE.get(reason) or globals()[reason.title().replace("_", "")]
-        for reason in (name.removeprefix("ERROR_REASON_") for name in ErrorReason.keys()[1:])
+        "NOT_LEADER": Unavailable,
+        "NO_LEADER": Unavailable,
+        "NO_QUORUM": Unavailable,
+        "OVERLOADED": Unavailable,
+        "DRAINING": Unavailable,
+        "DEADLINE_NOT_SEALED": Unavailable,
+        "STARTING": Unavailable,
+        "REQUEST_TABLE_FULL": Unavailable,
+        "OUTCOME_UNKNOWN": OutcomeUnknown,
+        "INVALID_ARGUMENT": InvalidArgument,
+        "UNKNOWN_HANDLER": UnknownHandler,
+        "REQUEST_ID_REUSED": RequestIdReused,
+        "LEASE_NOT_FOUND": LeaseNotFound,
+        "SESSION_NOT_FOUND": SessionNotFound,
+        "RESOURCE_NOT_FOUND": ResourceNotFound,
+        "NAMESPACE_NOT_FOUND": NamespaceNotFound,
+        "HOLD_NOT_FOUND": HoldNotFound,
+        "CLEANUP_NOT_FOUND": CleanupNotFound,
+        "MEMBER_NOT_FOUND": MemberNotFound,
+        "LEASE_ENDED": LeaseEnded,
+        "SESSION_ENDED": SessionEnded,
+        "RESOURCE_BEING_CLEANED": ResourceBeingCleaned,
+        "RESOURCE_IN_USE": ResourceInUse,
+        "CLEANUP_CONFLICT": CleanupConflict,
+        "TARGET_IN_USE": TargetInUse,
+        "TARGET_OVERLAPS": TargetOverlaps,
+        "HOLDER_MISMATCH": HolderMismatch,
+        "NOT_PAUSED": NotPaused,
+        "REQUEST_TOO_OLD": RequestTooOld,
+        "RESOURCE_HAS_OTHER_HOLDERS": ResourceHasOtherHolders,
+        "STORES_DIFFER": StoresDiffer,
+        "HOLD_CONFLICT": HoldConflict,
+        "NOT_DEAD_LETTER": NotDeadLetter,
+        "QUOTA_EXCEEDED": QuotaExceeded,
+        "STORAGE_LOW": StorageLow,
+        "FEATURE_NOT_BUILT": FeatureNotBuilt,
+        "EVENT_INDEX_TOO_OLD": EventsLost,
+        "UNAUTHENTICATED": Unauthenticated,
+        "PERMISSION_DENIED": PermissionDenied,
+        "INTERNAL": ServerFault,
+        "RESOURCE_CHANGED": ResourceChanged,
+        "NAMESPACE_CHANGED": NamespaceChanged,
+        "MEMBERSHIP_CHANGE_PENDING": MembershipChangePending,
+        "LAST_VOTER": LastVoter,
+        "QUORUM_AT_RISK": QuorumAtRisk,
+        "TRANSFER_FAILED": TransferFailed,
+        "MEMBER_EXISTS": MemberExists,
+        "FEATURE_NOT_ENABLED": FeatureNotEnabled,
+        "STORAGE_AWAY": Unavailable,
+        "SNAPSHOT_NOT_TAKEN": Unavailable,
+        "MEMBER_UNREACHABLE": Unavailable,
+        "STORAGE_ABSENT": StorageAbsent,
+        "STORAGE_REFUSED": StorageRefused,
+        "SNAPSHOT_NOT_FOUND": SnapshotNotFound,
+        "HANDLER_DISABLED": Unavailable,
+        "MEMORY_LOW": MemoryLow,
+        "RATE_LIMITED": Unavailable,
+        "NAMESPACE_NOT_EMPTY": NamespaceNotEmpty,
+        "NOT_IN_GRACE": NotInGrace,
+        "HOST_IN_USE": HostInUse,
+        "KEPT_BY_OTHERS": KeptByOthers,
+        "GONE": Gone,
+        "OWNER_UNKNOWN": Unavailable,
+        "TICKET_LOST": PreconditionFailed,
     }
 )
-"""The class of every `ErrorReason` of the API. That of "LEASE_ENDED" is `LeaseEnded`, and so on."""
+"""The class of every `ErrorReason` of the API."""
 
 _REASON_OF = {kind: reason for reason, kind in BY_REASON.items() if kind not in (Unavailable, PreconditionFailed)}
 """The reason of an error that this client raises by itself. The two that are left out stand for many reasons."""

@@ -66,9 +66,15 @@ _YOUNG_OBJECTS_MAX = 20_000
 _ORDER = ("end_to_end", "deploy", "hosts", "integration", "contract", "released", "simulation", "architecture", "unit")
 """Tests that wait start first. Short ones that only compute come last, and keep every core busy to the end."""
 _WITH_ONE_NODE = {
-    *("test_client_contract", "test_client_transport", "test_comebacks"),
-    *("test_node_client", "test_node_temporary", "test_serve"),
-    *("test_both_clients", "test_both_keep_as", "test_both_places"),
+    "test_client_contract",
+    "test_client_transport",
+    "test_comebacks",
+    "test_node_client",
+    "test_node_temporary",
+    "test_serve",
+    "test_both_clients",
+    "test_both_keep_as",
+    "test_both_places",
 }
 """These end-to-end tests start no cluster that could lose its leader, so they need not wait for those that do."""
 

@@ -57,7 +57,11 @@ def election_adds_cluster_time(patch: Patch) -> None:
     patch.setattr(ClusterClock, "lead", lambda self, clock_ms: original(self, clock_ms + 2_000))
 
 
-@mutant(guard="clock: the probe goes the way of a renewal", breaks="I7", catcher=in_cluster("slow_disks", names="I7"))
+@mutant(
+    guard="clock: the probe goes the way of a renewal",
+    breaks="I7",
+    catcher=in_cluster("slow_disks", names="I7"),
+)
 def clock_probe_skips_commit_queue(patch: Patch) -> None:
     """Cluster time advances although the commit queue could accept no renewal."""
 
@@ -113,7 +117,9 @@ def deposed_leader_batch_is_applied(patch: Patch) -> None:
 
 
 @mutant(
-    guard="commit queue: an unknown outcome is called so", breaks="I11", catcher=in_cluster("slow_disks", names="I11")
+    guard="commit queue: an unknown outcome is called so",
+    breaks="I11",
+    catcher=in_cluster("slow_disks", names="I11"),
 )
 def unknown_outcome_reported_as_failure(patch: Patch) -> None:
     """A batch that may still be applied is reported to its callers as not applied."""
@@ -246,14 +252,20 @@ def the_store_does_not_fence(patch: Patch) -> None:
 
 
 @mutant(
-    guard="only a superseded incarnation holds its cleanups", breaks="I4", catcher=in_cluster("storage", names="I4")
+    guard="only a superseded incarnation holds its cleanups",
+    breaks="I4",
+    catcher=in_cluster("storage", names="I4"),
 )
 def storage_check_blocks_all_cleanups(patch: Patch) -> None:
     """A cluster that has a storage never cleans anything."""
     patch.setattr(StorageService, "holds_cleanups", True)
 
 
-@mutant(guard="who asks again is no copy", breaks="I4", catcher=in_cluster(names="CopyServed"))
+@mutant(
+    guard="who asks again is no copy",
+    breaks="I4",
+    catcher=in_cluster(names="CopyServed"),
+)
 def reconnect_is_mistaken_for_a_clone(patch: Patch) -> None:
     """Healthy nodes conclude that they are copies of other nodes, and exit."""
     heard = set[str]()

@@ -35,19 +35,31 @@ def repeated_append_truncates_log(patch: Patch) -> None:
     patch.setattr(SentEntries, "strip", lambda _self, message: message)
 
 
-@mutant(guard="hazard 4: acknowledgements wait for the disk", breaks="I2", catcher=in_raft("power_of_slow"))
+@mutant(
+    guard="hazard 4: acknowledgements wait for the disk",
+    breaks="I2",
+    catcher=in_raft("power_of_slow"),
+)
 def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
     """A follower acknowledges entries before they are on its disk."""
     patch.setattr(GuardedTransport, "_acknowledge", GuardedTransport.say)
 
 
-@mutant(guard="hazard 5: a leader counts its own disk", breaks="I2", catcher=in_raft("power_of_slow", names="I3"))
+@mutant(
+    guard="hazard 5: a leader counts its own disk",
+    breaks="I2",
+    catcher=in_raft("power_of_slow", names="I3"),
+)
 def leader_counts_unsynced_entries(patch: Patch) -> None:
     """A leader counts itself in the majority for entries that it has not written yet."""
     patch.setattr(Journal, "durable_index", property(lambda self: self.last_index))
 
 
-@mutant(guard="hazard 4: votes wait for the disk", breaks="I3", catcher=in_raft("power_in_election"))
+@mutant(
+    guard="hazard 4: votes wait for the disk",
+    breaks="I3",
+    catcher=in_raft("power_in_election"),
+)
 def votes_do_not_wait_for_the_disk(patch: Patch) -> None:
     """A node that lost power votes a second time in the same term."""
     patch.setattr(GuardedTransport, "send_when_durable", GuardedTransport.say)
@@ -63,7 +75,9 @@ def proposal_exceeds_message_size(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 13: PreVote and stickiness", breaks="I8", catcher=in_raft("cut", "pause", "one_way", names="terms")
+    guard="hazard 13: PreVote and stickiness",
+    breaks="I8",
+    catcher=in_raft("cut", "pause", "one_way", names="terms"),
 )
 def election_skips_prevote(patch: Patch) -> None:
     """A node that was cut off raises its term by itself, and deposes a healthy leader when it is back."""
@@ -86,7 +100,9 @@ def election_skips_prevote(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 17: one change of the voters at a time", breaks="I3", catcher=in_raft("members", "slow", names="I3")
+    guard="hazard 17: one change of the voters at a time",
+    breaks="I3",
+    catcher=in_raft("members", "slow", names="I3"),
 )
 def voter_changes_overlap(patch: Patch) -> None:
     """Two changes of the voters run at once, and their majorities are disjoint."""
@@ -95,7 +111,9 @@ def voter_changes_overlap(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 17: the restart rule", breaks="I3", catcher=in_raft("members", "kill_many", "split", "power_of_many")
+    guard="hazard 17: the restart rule",
+    breaks="I3",
+    catcher=in_raft("members", "kill_many", "split", "power_of_many"),
 )
 def restart_uses_outdated_voters(patch: Patch) -> None:
     """A restarted node counts votes by an outdated configuration."""
@@ -104,7 +122,9 @@ def restart_uses_outdated_voters(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 4: the journal is synced", breaks="I2", catcher=in_raft("power_of_many", "power", names="damaged")
+    guard="hazard 4: the journal is synced",
+    breaks="I2",
+    catcher=in_raft("power_of_many", "power", names="damaged"),
 )
 def the_journal_does_not_sync(patch: Patch) -> None:
     """Entries are reported as durable while they are only in the kernel's memory."""
@@ -132,7 +152,11 @@ def restart_trusts_unsynced_entries(patch: Patch) -> None:
     patch.setattr(recovery, "_cut", cut)
 
 
-@mutant(guard="members that no longer know each other", breaks="I4", catcher=in_raft("absentee", "reset", names="I4"))
+@mutant(
+    guard="members that no longer know each other",
+    breaks="I4",
+    catcher=in_raft("absentee", "reset", names="I4"),
+)
 def returning_node_never_dials(patch: Patch) -> None:
     """A node never reconnects if all members that it knew were replaced while it was away."""
     original = Peering._dial
@@ -143,7 +167,11 @@ def returning_node_never_dials(patch: Patch) -> None:
     )
 
 
-@mutant(guard="disks at the door: a founder that was never met", breaks="I2", catcher=in_raft("latecomer", names="I3"))
+@mutant(
+    guard="disks at the door: a founder that was never met",
+    breaks="I2",
+    catcher=in_raft("latecomer", names="I3"),
+)
 def empty_node_counts_as_founder(patch: Patch) -> None:
     """A node that joined with an empty folder counts as a founder, and forms a majority with one that starts late."""
     original = VoterDisks.is_known_or_new
@@ -155,7 +183,11 @@ def empty_node_counts_as_founder(patch: Patch) -> None:
     patch.setattr(VoterDisks, "is_known_or_new", is_known_or_new)
 
 
-@mutant(guard="origin: a founder founds once", breaks="I2", catcher=in_raft("refounded"))
+@mutant(
+    guard="origin: a founder founds once",
+    breaks="I2",
+    catcher=in_raft("refounded"),
+)
 def founder_bootstraps_twice(patch: Patch) -> None:
     """A founder that was bootstrapped again on a new disk runs until it meets a node that never knew it."""
     patch.setattr(Origin, "refute", lambda self, by: None)

@@ -16,8 +16,19 @@ from garbagetruck.chaos.simulator.store import STORE
 RESTART_MS = 300
 OUTAGE_MS = (2_000, 4_400, 6_000, 10_000)
 OF_PEERS = (
-    *("cut", "one_way", "cut_pair", "split", "flap", "reset", "slow_link", "hand_over", "stall_leader"),
-    *("slow_disk", "slow_disks", "power_of_slow", "power_in_election"),
+    "cut",
+    "one_way",
+    "cut_pair",
+    "split",
+    "flap",
+    "reset",
+    "slow_link",
+    "hand_over",
+    "stall_leader",
+    "slow_disk",
+    "slow_disks",
+    "power_of_slow",
+    "power_in_election",
 )
 """A lone node has none of these. Its Raft thread blocks until its disk has written, which a simulated thread cannot."""
 FLAP_MS = (50, 200, 700)

@@ -71,7 +71,12 @@ async def session_process(
     """Keep sessions with two leases each in `NAMESPACE`, which must exist. `tls` names the files of a `Tls`."""
     process = await asyncio.create_subprocess_exec(
         *python(),
-        *("-m", __name__, str(count), str(ttl_s), ",".join(endpoints), json.dumps(tls)),
+        "-m",
+        __name__,
+        str(count),
+        str(ttl_s),
+        ",".join(endpoints),
+        json.dumps(tls),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )

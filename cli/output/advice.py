@@ -19,14 +19,25 @@ ERASING = "To erase what was kept, delete it yourself, or run `lease acquire --u
 UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
 """The cluster remembers a keep, but not the cleanup of what was kept."""
 ASKING = (
-    *("resource forget", "resource unhold", "session close", "cleanup discard"),
-    *("cleanup resume", "cleanup retry", "cleanup now", "cleanup close-breaker", "handler accept"),
+    "resource forget",
+    "resource unhold",
+    "session close",
+    "cleanup discard",
+    "cleanup resume",
+    "cleanup retry",
+    "cleanup now",
+    "cleanup close-breaker",
+    "handler accept",
 )
 """The advised commands that may ask first."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
 NEEDS_RESOURCE = (
-    *("lease acquire --unkeep", "resource forget"),
-    *("cleanup retry", "cleanup discard", "cleanup history", "cleanup now"),
+    "lease acquire --unkeep",
+    "resource forget",
+    "cleanup retry",
+    "cleanup discard",
+    "cleanup history",
+    "cleanup now",
 )
 """These can be completed only in a message about one resource."""
 

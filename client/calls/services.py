@@ -342,6 +342,7 @@ class Cleanups(Service):
             ),
             lambda answer: records_of(PendingCleanup, answer.message.cleanups),
             page_size,
+            reach=lambda response: (response.record_since_ms, response.record_since_wall_ms),
         )
 
     async def history(  # noqa: PLR0913  # one keyword for each filter

@@ -206,18 +206,20 @@ class Caller:
         request: Callable[[], MessageT],
         items: Callable[[Reply[ResponseT]], tuple[ItemT, ...]],
         page_size: int,
+        *,
+        reach: Callable[[ResponseT], tuple[int, int]] = lambda _: (0, 0),
     ) -> Listing[ItemT]:
         """Page through a list method. `request` builds the request but for its page size and token.
 
-        It is called for each page, so an invalid filter raises where the list is read.
+        It is called for each page, so an invalid filter raises where the list is read. `reach` gives a page's
+        `record_since_ms` and `record_since_wall_ms`.
         """
 
         async def fetch(size: int, token: str) -> Page[ItemT]:
             paged = request()
             paged.MergeFrom(build_message("", type(paged), page_size=size, page_token=token))
             answer = await self.connection.call(select, paged, timeout_s=self.within_s(timeout), mutates=False)
-            reach = (getattr(answer.message, name, 0) for name in ("record_since_ms", "record_since_wall_ms"))
-            return Page(items(answer), cast("_PageResponse", answer.message).next_page_token, *reach)
+            return Page(items(answer), cast("_PageResponse", answer.message).next_page_token, *reach(answer.message))
 
         return Listing(fetch, page_size)
 

@@ -1,10 +1,23 @@
 """The reasons why a resource is not cleaned now. The API sends their values, and a newer node may send others."""
 
-from enum import Enum, StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Self
 
-EndedBy = Enum("EndedBy", "HOLDER ROUTINE ATTEMPT RETRY BACKEND HANDLER BRAKE QUARANTINE PERSON")
-"""Who or what ends a wait. `ROUTINE` is the cluster's normal work, and `ATTEMPT` one that may still take effect."""
+
+class EndedBy(Enum):
+    """Who or what ends a wait."""
+
+    HOLDER = auto()
+    ROUTINE = auto()
+    """The cluster's normal work."""
+    ATTEMPT = auto()
+    """An attempt that may still take effect."""
+    RETRY = auto()
+    BACKEND = auto()
+    HANDLER = auto()
+    BRAKE = auto()
+    QUARANTINE = auto()
+    PERSON = auto()
 
 
 class Wait(StrEnum):

@@ -29,11 +29,24 @@ _FOR_DRIVER = {*TLS_VARIABLES, "sslpassword", "sslnegotiation", "passfile", "ser
 _READ_HERE = {"host", "user", "password", "dbname", "database", "options", "connect_timeout", "schema"}
 _IGNORED = {
     # The node has its own timeouts, name and encoding.
-    *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
-    *("application_name", "fallback_application_name", "client_encoding"),
-    *("load_balance_hosts", "sslcompression", "max_protocol_version"),
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_count",
+    "tcp_user_timeout",
+    "application_name",
+    "fallback_application_name",
+    "client_encoding",
+    "load_balance_hosts",
+    "sslcompression",
+    "max_protocol_version",
     # Services add these for other drivers and their pools.
-    *("pgbouncer", "supa", "connection_limit", "pool_timeout", "statement_cache_size", "uselibpqcompat"),
+    "pgbouncer",
+    "supa",
+    "connection_limit",
+    "pool_timeout",
+    "statement_cache_size",
+    "uselibpqcompat",
 }
 _TLS_VERSIONS = ("TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3")
 _CHOICES: Mapping[str, tuple[str, ...]] = {
@@ -50,8 +63,19 @@ _CHOICES: Mapping[str, tuple[str, ...]] = {
     "min_protocol_version": ("3.0",),
 }
 _UNSUPPORTED = {
-    *("hostaddr", "replication", "require_auth", "requirepeer", "requiressl", "sslcrldir", "sslkeylogfile"),
-    *("oauth_issuer", "oauth_client_id", "oauth_client_secret", "oauth_scope", "scram_client_key", "scram_server_key"),
+    "hostaddr",
+    "replication",
+    "require_auth",
+    "requirepeer",
+    "requiressl",
+    "sslcrldir",
+    "sslkeylogfile",
+    "oauth_issuer",
+    "oauth_client_id",
+    "oauth_client_secret",
+    "oauth_scope",
+    "scram_client_key",
+    "scram_server_key",
 }
 _KNOWN = {*_FOR_DRIVER, *_READ_HERE, *_IGNORED, *_CHOICES, *_UNSUPPORTED}
 

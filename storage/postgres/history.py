@@ -50,8 +50,24 @@ ROWS_PER_TURN = 100
 TABLES = ("history", "history_extents", "history_gaps")
 
 _COLUMNS = (
-    *("cluster_id", "number", "ended_at", "namespace", "resource", "generation", "step", "handler", "target"),
-    *("outcome", "last_holder", "labels", "actor", "trash_until", "plain_target", "cause", "reason", "removed_bytes"),
+    "cluster_id",
+    "number",
+    "ended_at",
+    "namespace",
+    "resource",
+    "generation",
+    "step",
+    "handler",
+    "target",
+    "outcome",
+    "last_holder",
+    "labels",
+    "actor",
+    "trash_until",
+    "plain_target",
+    "cause",
+    "reason",
+    "removed_bytes",
 )
 _GAP_COLUMNS = ("cluster_id", "number", "from_at", "to_at", "reason")
 _AFTER_ALL_NAMES = "\U0010ffff" * 256

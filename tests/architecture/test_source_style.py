@@ -74,6 +74,19 @@ def test_no_assertion_has_side_effect() -> None:
     assert found == [], "do it before, and assert what it gave"
 
 
+def test_nothing_defeats_the_formatter() -> None:
+    """Unpacking a literal tuple has no other effect than to keep several items on one line."""
+    found = []
+    for path in handwritten_modules():
+        text = (ROOT / path).read_text(encoding="utf-8")
+        if re.search(r"# fmt: (off|skip)", text):
+            found.append(str(path))
+        if re.search(r"\*[(\[]", text):
+            unpacked = (each.value for each in ast.walk(syntax_of(path)) if isinstance(each, ast.Starred))
+            found += [f"{path}:{each.lineno}" for each in unpacked if isinstance(each, ast.Tuple | ast.List)]
+    assert found == []
+
+
 def test_one_module_registers_fork_hooks() -> None:
     product = [path for path in handwritten_modules() if path.parts[0] != "tests"]
     found = [str(path) for path in product if "register_at_fork" in (ROOT / path).read_text(encoding="utf-8")]

@@ -19,8 +19,13 @@ PAGES = (
     "docs/reference/listings.md",
 )
 SOURCES = (
-    *("cluster/**/*.py", "storage/**/*.py", "garbagetruck/base/*.py"),
-    *("cli/commands/status.py", "cli/commands/resource.py", "cli/output/advice.py", "cli/output/events.py"),
+    "cluster/**/*.py",
+    "storage/**/*.py",
+    "garbagetruck/base/*.py",
+    "cli/commands/status.py",
+    "cli/commands/resource.py",
+    "cli/output/advice.py",
+    "cli/output/events.py",
 )
 """All that has a say in `status` and `explain`. It advises in errors and logs, too."""
 BLANK = "BLANK"

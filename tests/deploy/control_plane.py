@@ -21,8 +21,15 @@ from tests.support.waiting import until
 
 HOST = "127.0.0.1"
 CONTROLLERS = (
-    *("statefulset", "daemonset", "job", "serviceaccount", "endpointslice", "disruption"),
-    *("garbagecollector", "namespace", "pvc-protection"),
+    "statefulset",
+    "daemonset",
+    "job",
+    "serviceaccount",
+    "endpointslice",
+    "disruption",
+    "garbagecollector",
+    "namespace",
+    "pvc-protection",
 )
 START_TIMEOUT_S = 180.0
 LOG_TAIL_CHARACTERS = 4_000

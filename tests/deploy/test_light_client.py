@@ -169,9 +169,20 @@ def test_requirements_have_wheels_for(platform, tmp_path):
     projects = [tomllib.loads((ROOT / each / "pyproject.toml").read_text())["project"] for each in (".", "client")]
     (tmp_path / "ours.txt").write_text("\n".join(each for project in projects for each in project["dependencies"]))
     resolved = run(
-        *(python, "-m", "uv", "pip", "compile", "--no-cache", "--python-platform", platform, "--only-binary", ":all:"),
-        *("--no-binary", "pysyncobj"),  # it is pure Python, and published only as source
-        *(tmp_path / "ours.txt", ROOT / "examples/fastapi_uploads/requirements.txt"),
+        python,
+        "-m",
+        "uv",
+        "pip",
+        "compile",
+        "--no-cache",
+        "--python-platform",
+        platform,
+        "--only-binary",
+        ":all:",
+        "--no-binary",
+        "pysyncobj",  # it is pure Python, and published only as source
+        tmp_path / "ours.txt",
+        ROOT / "examples/fastapi_uploads/requirements.txt",
         *(("--default-index", index) if index else ()),
         cwd=tmp_path,
     )

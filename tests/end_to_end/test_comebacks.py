@@ -169,8 +169,17 @@ def refused_for_a_while(cluster):
 
 
 OBSTACLES = [
-    *(disk_alarm, memory_alarm, full_quotas, full_request_table, full_queue, full_node, rate_used_up),
-    *(handler_missing, endings_forgotten, answers_lost, refused_for_a_while),
+    disk_alarm,
+    memory_alarm,
+    full_quotas,
+    full_request_table,
+    full_queue,
+    full_node,
+    rate_used_up,
+    handler_missing,
+    endings_forgotten,
+    answers_lost,
+    refused_for_a_while,
 ]
 
 
@@ -256,8 +265,17 @@ class Command:
     async def begin(self, address):
         flags = f"--endpoints {address} --holder {HOLDER} --ttl {TTL_MS}ms --grace {GRACE_MS}ms --cleanup file:path=a"
         self.process = await asyncio.create_subprocess_exec(
-            *(*GARBAGETRUCK, "lease", "exec", "a", *flags.split(), "--resume", "--keep-resource"),
-            *("--", "sh", "-c", "echo; read line"),
+            *GARBAGETRUCK,
+            "lease",
+            "exec",
+            "a",
+            *flags.split(),
+            "--resume",
+            "--keep-resource",
+            "--",
+            "sh",
+            "-c",
+            "echo; read line",
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )

@@ -33,7 +33,15 @@ async def test_teardown_meets_an_election_and_a_stop(tmp_path):
     (tmp_path / "handlers.toml").write_text(HANDLERS)
     with LocalCluster(tmp_path / "cluster", handlers=tmp_path / "handlers.toml") as cluster:
         worker = await asyncio.create_subprocess_exec(
-            *(*GARBAGETRUCK, "worker", "stacks", "--kill-after", "5m", "--", "sh", "-c", TEARDOWN),
+            *GARBAGETRUCK,
+            "worker",
+            "stacks",
+            "--kill-after",
+            "5m",
+            "--",
+            "sh",
+            "-c",
+            TEARDOWN,
             env=environment(cluster),
             cwd=tmp_path,
             stderr=asyncio.subprocess.PIPE,

@@ -391,8 +391,11 @@ def moved_root(operator):
 
 
 @follows(
-    *("status", "resource list --state", "cleanup resume --end-wait --reason"),
-    *("lease acquire --existing --ttl -o", "lease release --own --keep-resource"),
+    "status",
+    "resource list --state",
+    "cleanup resume --end-wait --reason",
+    "lease acquire --existing --ttl -o",
+    "lease release --own --keep-resource",
 )
 def restore(operator):
     def restored():

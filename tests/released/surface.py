@@ -21,9 +21,17 @@ from garbagetruck.cli.app import app
 
 ROOT = Path(garbagetruck.__file__).parents[1]
 OFFERED = (
-    *("", ".client", ".client.errors", ".client.truck", ".client.sync", ".client.services"),
-    *(".testing", ".cluster.cleanup.handler", ".storage.embedded.server"),
-    *(".cluster.handlers.interface", ".base.children"),
+    "",
+    ".client",
+    ".client.errors",
+    ".client.truck",
+    ".client.sync",
+    ".client.services",
+    ".testing",
+    ".cluster.cleanup.handler",
+    ".storage.embedded.server",
+    ".cluster.handlers.interface",
+    ".base.children",
 )
 """The modules whose names the client, the fixture, the handler interface, the manual or an example offers."""
 

@@ -73,7 +73,12 @@ def test_jumps_of_the_real_clocks_do_not_matter(monkeypatch):
     "sign",
     [
         *(f" {count}=[1-9]" for count in ("brakes", "confirmed", "promised", "outside", "changes")),
-        *(" brakes=0", "kill_at_step", "is restored at", "fault refuse", " at the step ", "brake_engaged"),
+        " brakes=0",
+        "kill_at_step",
+        "is restored at",
+        "fault refuse",
+        " at the step ",
+        "brake_engaged",
     ],
 )
 def test_seeds_cover_the_parts(sign):

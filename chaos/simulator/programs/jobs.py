@@ -247,15 +247,50 @@ async def _acquire(program: Program, files: list[str], **terms: Any) -> Lease:
 
 
 FOLDERS = (
-    *("scratch", "reruns", "reused", "previews", "uploads", "rows", "blobs", "albums", "records", "found", "cache"),
-    *("timers", "pages", "lists", "left"),
+    "scratch",
+    "reruns",
+    "reused",
+    "previews",
+    "uploads",
+    "rows",
+    "blobs",
+    "albums",
+    "records",
+    "found",
+    "cache",
+    "timers",
+    "pages",
+    "lists",
+    "left",
 )
 """How the names begin that these jobs choose."""
 JOBS: Mapping[str, Callable[[Program], Awaitable[None]]] = {
     each.__name__: each
     for each in (
-        *(scratch, rerun, reuse, preview, upload, duplicate, photo, view, folder, erase, retract, record, adopt, cache),
-        *(timer, renew, lists, hold, forget, temp, use, take_over, end_ticket, keep_found),
+        scratch,
+        rerun,
+        reuse,
+        preview,
+        upload,
+        duplicate,
+        photo,
+        view,
+        folder,
+        erase,
+        retract,
+        record,
+        adopt,
+        cache,
+        timer,
+        renew,
+        lists,
+        hold,
+        forget,
+        temp,
+        use,
+        take_over,
+        end_ticket,
+        keep_found,
     )
 }
 USUAL = [*JOBS, *("temp", "use") * 2, "temp", "take_over"]

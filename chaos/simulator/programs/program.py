@@ -242,10 +242,9 @@ class Program:
         if unkeep:
             oracle.erasures.append(intent)
         block: Block | None = None
+        terms = {"existing": existing, "unkeep": unkeep}
         try:
-            async with session.lease(
-                resource, cleanup=cleanup, keep_resource=keep, existing=existing, unkeep=unkeep
-            ) as lease:
+            async with session.lease(resource, cleanup=cleanup, keep_resource=keep, **terms) as lease:
                 if unkeep:
                     intent.answered_ns = world.now_ns
                 block = Block(self.name, things, self.excuse(asked_ns, session, lease, things, reads=existing))

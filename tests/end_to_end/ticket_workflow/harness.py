@@ -18,8 +18,16 @@ QUEUES = {"upload": "requests", "processing": "uploaded", "index": "processed"}
 STEPS = {
     "upload": ("lease", "write", "hand_over", "send", "block", "acknowledgement"),
     "processing": (
-        *("use", "lease", "write", "hand_over", "second hand_over", "send"),
-        *("inner block", "end_ticket", "block", "acknowledgement"),
+        "use",
+        "lease",
+        "write",
+        "hand_over",
+        "second hand_over",
+        "send",
+        "inner block",
+        "end_ticket",
+        "block",
+        "acknowledgement",
     ),
     "index": ("take_over", "second take_over", "row", "keep", "inner block", "block", "acknowledgement"),
 }

@@ -134,9 +134,17 @@ def test_windows_runs_no_guarded_command(line, tmp_path):
         *(
             pytest.param(each, marks=LONG)
             for each in (
-                *("lease acquire a --ttl 1m", "lease list", "session list", "resource list", "cleanup list"),
-                *("handler list", "namespace list", "member list"),
-                *("access who", "docs install", "up --help"),
+                "lease acquire a --ttl 1m",
+                "lease list",
+                "session list",
+                "resource list",
+                "cleanup list",
+                "handler list",
+                "namespace list",
+                "member list",
+                "access who",
+                "docs install",
+                "up --help",
             )
         ),
     ],

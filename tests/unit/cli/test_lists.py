@@ -78,7 +78,10 @@ async def test_terminal_list_stops_at_100_with_note() -> None:
         ours, theirs = os.openpty()
         command = ["lease", "list", "-o", "name", "--endpoints", f"127.0.0.1:{api.port}"]
         shown = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", "from garbagetruck.cli.main import main; main()", *command),
+            sys.executable,
+            "-c",
+            "from garbagetruck.cli.main import main; main()",
+            *command,
             stdout=theirs,
             stderr=subprocess.PIPE,
         )

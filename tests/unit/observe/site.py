@@ -16,8 +16,17 @@ from tests.unit.observe.node import a_node
 
 OWN_PAGE = {"Sec-Fetch-Site": "same-origin"}
 PAGES = (
-    *("/", "/resources", "/cleanups", "/holders", "/namespaces", "/namespaces/default"),
-    *("/handlers", "/cluster", "/events", "/search", "/history"),
+    "/",
+    "/resources",
+    "/cleanups",
+    "/holders",
+    "/namespaces",
+    "/namespaces/default",
+    "/handlers",
+    "/cluster",
+    "/events",
+    "/search",
+    "/history",
 )
 
 

@@ -54,9 +54,23 @@ def test_labels_hold_no_client_input() -> None:
                 for key, value in sample.labels.items():
                     labels.setdefault(key, set()).add(value)
     assert set(labels) <= {
-        "grpc_type", "grpc_service", "grpc_method", "grpc_code", "handler", "reason", "result", "state", "type", "le",
-        "version", "connection", "cause", "outcome", "mode", "digest",
-    }  # fmt: skip
+        "grpc_type",
+        "grpc_service",
+        "grpc_method",
+        "grpc_code",
+        "handler",
+        "reason",
+        "result",
+        "state",
+        "type",
+        "le",
+        "version",
+        "connection",
+        "cause",
+        "outcome",
+        "mode",
+        "digest",
+    }
     assert labels["handler"] == {"file"}
     assert labels["reason"] == {"CLEANUP_NOT_DUE", "ERROR", "NotSealed"}
     assert labels["type"] == {each.value for each in EventType}

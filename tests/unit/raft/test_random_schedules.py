@@ -42,9 +42,13 @@ class Schedule:
 
     def run(self) -> None:
         actions = (
-            [self._deliver] * 60 + [self._tick] * 25 + [self._propose] * 8 + [self._connect] * 4
-            + [self._disconnect] + [self._restart] * (self._random.random() < 0.5)
-        )  # fmt: skip
+            [self._deliver] * 60
+            + [self._tick] * 25
+            + [self._propose] * 8
+            + [self._connect] * 4
+            + [self._disconnect]
+            + [self._restart] * (self._random.random() < 0.5)
+        )
         for _ in range(STEPS):
             self._stage.clock.advance(self._random.choice((0, 1, 5, 20)))
             self._random.choice(actions)()
