@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from google.rpc.status_pb2 import Status
 
@@ -32,12 +32,13 @@ WAIT_SHARE_MAX = 0.1
 ITEM_FIELDS_LEVEL = 7
 """The feature level of `existing`, `cleanups` and an item's `request_id`. Older nodes ignore them silently."""
 
+ResponseT = TypeVar("ResponseT")
 Options = tuple[tuple[str, object], ...]
 """Fields of the request that apply to every item."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class BatchedCall:
+class BatchedCall(Generic[ResponseT]):
     """A unary RPC of LeaseService, and how it maps to the RPC whose name begins with `Batch`."""
 
     method: str
@@ -62,26 +63,32 @@ def _split_acquires(response: lease_pb2.BatchAcquireResponse, _: int) -> list[An
     return [Acquired(header, each.lease) if each.HasField("lease") else each.error for each in response.results]
 
 
-def _with_errors(response: Any, results: list[Any]) -> list[Any]:
+def _split_renewals(response: lease_pb2.BatchRenewResponse, _: int) -> list[Any]:
+    return _with_errors(response, [lease_pb2.RenewResponse(remaining_ms=each) for each in response.remaining_ms])
+
+
+def _with_errors(
+    response: lease_pb2.BatchRenewResponse | lease_pb2.BatchReleaseResponse, results: list[Any]
+) -> list[Any]:
     for each in response.errors:
         results[each.index] = each.status
     return results
 
 
-ACQUIRE = BatchedCall(
+ACQUIRE: BatchedCall[Acquired] = BatchedCall(
     "Acquire",
     "items",
     lambda item: {field.name: value for field, value in item.ListFields()},
     _split_acquires,
     ITEM_FIELDS_LEVEL,
 )
-RENEW = BatchedCall(
+RENEW: BatchedCall[lease_pb2.RenewResponse] = BatchedCall(
     "Renew",
     "lease_ids",
     lambda lease_id: {"lease_id": lease_id},
-    lambda batch, _: _with_errors(batch, [lease_pb2.RenewResponse(remaining_ms=each) for each in batch.remaining_ms]),
+    _split_renewals,
 )
-RELEASE = BatchedCall(
+RELEASE: BatchedCall[lease_pb2.ReleaseResponse] = BatchedCall(
     "Release",
     "lease_ids",
     RENEW.fields_alone,
@@ -90,8 +97,14 @@ RELEASE = BatchedCall(
 
 
 async def send(
-    caller: Caller, kind: BatchedCall, item: Any, timeout: float | None, options: Options = (), *, alone: bool = False
-) -> Reply[Any]:
+    caller: Caller,
+    kind: BatchedCall[ResponseT],
+    item: Any,
+    timeout: float | None,
+    options: Options = (),
+    *,
+    alone: bool = False,
+) -> Reply[ResponseT]:
     """Return or raise what the unary call for `item`, an `AcquireItem` or a lease id, would."""
     refuse_if_forked()
     within_s = caller.within_s(timeout)
@@ -100,7 +113,7 @@ async def send(
     if alone or size_bytes > ITEM_BYTES_MAX or (level is not None and level < kind.feature_level):
         return await _send_alone(caller, kind, item, within_s, options)
     key = (asyncio.get_running_loop(), kind, within_s, options)
-    lane = caller.lanes.get(key)
+    lane: _Lane | None = caller.lanes.get(key)
     if lane is None:
         lane = caller.lanes[key] = _Lane(caller, key)
     call = lane.add(item)
@@ -114,8 +127,14 @@ async def send(
 
 
 async def _send_alone(
-    caller: Caller, kind: BatchedCall, item: Any, within_s: float, options: Options, *, uncertain_ns: int | None = None
-) -> Reply[Any]:
+    caller: Caller,
+    kind: BatchedCall[ResponseT],
+    item: Any,
+    within_s: float,
+    options: Options,
+    *,
+    uncertain_ns: int | None = None,
+) -> Reply[ResponseT]:
     request = caller.request(getattr(lease_pb2, f"{kind.method}Request"), **kind.fields_alone(item), **dict(options))
     request.request_id = request.request_id or caller.world.new_request_id()
     return await caller.connection.call(
@@ -141,7 +160,7 @@ class _Call:
 class _Lane:
     """Calls that may share a batch. It lives on its callers' loop, until none is waiting or in flight."""
 
-    def __init__(self, caller: Caller, key: tuple[asyncio.AbstractEventLoop, BatchedCall, float, Options]) -> None:
+    def __init__(self, caller: Caller, key: tuple[asyncio.AbstractEventLoop, BatchedCall[Any], float, Options]) -> None:
         self._caller = caller
         self._key = key
         self._loop, self._kind, self._timeout_s, self._options = key
