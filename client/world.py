@@ -23,6 +23,7 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.hosts import holder_host
+from garbagetruck.base.platforms import CLOCK_BOOTTIME, IS_LINUX
 
 CLOCK_REALTIME_COARSE = 5
 """Linux's number for it."""
@@ -51,8 +52,8 @@ class World:
 
 def boottime_ns() -> int:
     """Read a clock that runs on while the machine sleeps."""
-    if hasattr(time, "CLOCK_BOOTTIME"):
-        return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    if IS_LINUX:
+        return time.clock_gettime_ns(CLOCK_BOOTTIME)
     if platform.system() == "Darwin":  # there `time.monotonic` stops in sleep, and this clock does not
         return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
     return time.monotonic_ns()
@@ -85,7 +86,7 @@ class _FromRealTime(float):
 
 def _real_time_s() -> float:
     """The coarse clock is the one time of day that neither freezegun nor time-machine replaces."""
-    return time.clock_gettime(CLOCK_REALTIME_COARSE if sys.platform == "linux" else time.CLOCK_REALTIME)
+    return time.clock_gettime(CLOCK_REALTIME_COARSE if IS_LINUX else time.CLOCK_REALTIME)
 
 
 @cache

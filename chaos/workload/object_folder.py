@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from garbagetruck.base.xattrs import setxattr
 from garbagetruck.chaos.history import NEVER_NS, Gone, History, Left, Written
 
 LOOK_S = 0.05
@@ -52,7 +53,7 @@ class ObjectFolder:
         draft = self._drafts / str(self._serial)
         draft.write_text(f"{object_id} under lease {lease_id}\n", encoding="utf-8")
         with contextlib.suppress(OSError):  # a file system without attributes: the cleanup's own look must do
-            os.setxattr(draft, TOKEN_ATTRIBUTE, str(token).encode())
+            setxattr(str(draft), TOKEN_ATTRIBUTE, str(token).encode())
         status = draft.stat()
         before_ns = self._now_ns()
         try:

@@ -33,7 +33,10 @@ FAULTS = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
 """They get no handler, because a real fault would then repeat for ever."""
 MESSAGE = struct.Struct("!Bq")
 """An `Order` or a `GuardianReport`, and its number."""
-CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+IS_LINUX = sys.platform == "linux"
+CLOCK_BOOTTIME = 7
+"""Linux's number, as in `base/platforms.py`. Some builds of Python lack the name."""
+CLOCK = CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC
 """Deadlines are on this clock, which all processes share and which counts suspend."""
 CLOCK_CHECK_S_MAX = 1.0
 """The timeout of `select` does not count suspend."""
@@ -48,7 +51,6 @@ POLL_S = 0.02
 """How often to poll for the end of processes that are not direct children."""
 PIPE_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
-IS_LINUX = sys.platform == "linux"
 IS_FROZEN = bool(getattr(sys, "frozen", False))
 """A frozen program has no interpreter to start. It offers `main` as a hidden command."""
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from garbagetruck.base.hosts import HostError
+from garbagetruck.base.in_use import lacks_locks
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.base.privileged import real_path
 from garbagetruck.cli.exits import Exit
@@ -33,6 +34,7 @@ Check = Callable[[], Awaitable[HostError | None]]
 
 
 def open_root(folder: str, handler: str) -> "HostRoot":
+    from garbagetruck.cluster.handlers.file.roots import NO_LOCKS
     from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 
     if not IS_LINUX:
@@ -42,6 +44,8 @@ def open_root(folder: str, handler: str) -> "HostRoot":
     except OSError as error:
         raise HostError(f"{error.strerror}; name the folder by its real path") from error
     root.open()
+    if lacks_locks(root.real):
+        note(f"Warning: {NO_LOCKS}")
     return root
 
 

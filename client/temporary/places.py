@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from copy import copy
+from functools import cache
 from importlib import import_module
 from itertools import count
 from pathlib import Path
@@ -24,6 +25,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME, CLUSTER_FILE, DRAWN_NAME, HANDLER_FILE, ID_FILE
 from garbagetruck.client.connection.caller import build_message
 from garbagetruck.client.errors import Gone, InvalidArgument, PermissionDenied, PreconditionFailed, invalid
+from garbagetruck.client.logs import logger_of
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, FindOwnerResponse, Place
 
 Location = str | os.PathLike[str]
@@ -36,6 +38,8 @@ PROBE_PREFIX = ".garbagetruck-probe-"
 UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env")
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 """The only errors that say that nothing has this name."""
+
+logger = logger_of("temporary")
 
 
 def as_typed(location: object, field: str) -> str:
@@ -178,7 +182,18 @@ def lock(place: Place, *, is_part: bool = False) -> Lock:
     taken = Lock(f"{place.root}/{HOST_FILE if place.host else ID_FILE}", paths)
     if place.root and not is_in_bucket(place):
         taken.take()
+        if taken.refusal:
+            _warn_once_of_no_lock(taken.refusal)
     return taken
+
+
+@cache
+def _warn_once_of_no_lock(reason: str) -> None:
+    logger.warning(
+        "this program cannot lock its files: %s. Its leases still protect them, but it can lose them if it is stopped"
+        " or cut off for longer than the silence wait; see `garbagetruck docs lifetimes`",
+        reason,
+    )
 
 
 def is_missing(place: Place) -> bool:

@@ -6,13 +6,14 @@ On a busy host a lone call would wait milliseconds longer for it, so the policy 
 """
 
 import os
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 CROWD_MIN = 16
 """So many calls at once are load."""
+HAS_POLICIES = hasattr(os, "SCHED_BATCH") and hasattr(os, "sched_setscheduler")
+"""Other systems lack them, and so do some builds of Python for Linux."""
 
 
 class Poller:
@@ -29,7 +30,7 @@ class Poller:
         before = set(threading.enumerate())
         yield
         with suppress(OSError):
-            if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
+            if HAS_POLICIES and os.sched_getscheduler(0) == os.SCHED_OTHER:
                 self._threads = set(threading.enumerate()) - before
 
     def adapt(self) -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
-from garbagetruck.base.platforms import resource
+from garbagetruck.base.platforms import CLOCK_BOOTTIME, resource
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -48,7 +48,7 @@ class Clocks:
 
 SYSTEM_CLOCKS = Clocks(
     monotonic_ns=time.monotonic_ns,
-    boottime_ns=lambda: time.clock_gettime_ns(time.CLOCK_BOOTTIME),
+    boottime_ns=lambda: time.clock_gettime_ns(CLOCK_BOOTTIME),
     wall_ns=time.time_ns,
 )
 

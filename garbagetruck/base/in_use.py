@@ -7,6 +7,7 @@ a parent that has forked.
 It can only delay a cleanup. Where it cannot be taken or seen, the lease decides alone. All of this blocks.
 """
 
+import errno
 import hashlib
 import os
 import struct
@@ -17,29 +18,53 @@ from functools import cache, lru_cache
 from pathlib import Path
 
 from garbagetruck.base.forking import ForkStep, at_fork
-from garbagetruck.base.mounts import views
-from garbagetruck.base.platforms import IS_LINUX, fcntl
+from garbagetruck.base.mounts import of_device, views
+from garbagetruck.base.platforms import F_OFD_GETLK, F_OFD_SETLK, IS_LINUX, fcntl
 
 SLOTS = 1 << 22
 """With 40 bits of the hash, an offset has 62 bits."""
 OWN_DESCRIPTORS_MAX = 16
 """Further blocks share the latest of their root. A child that `os.system` starts can then inherit later locks."""
+UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
+"""How a kernel says that it has no open file description (OFD) locks, which is the kind that blocks take."""
 _FLOCK = struct.Struct("hhqqi4x")
 
 
 @lru_cache(maxsize=64)
-def is_local(folder: str, _device: int) -> bool:
+def is_local(folder: str, device: int) -> bool:
     """Whether locks count there. NFS hides them under delegations, drops them in a cut, or keeps a dead host's.
 
     The answer is remembered for as long as the folder has that device.
     """
-    return IS_LINUX and any(mount.is_local for _, mount in views(Path(folder).resolve())[:1])
+    if not IS_LINUX:
+        return False
+    if found := views(Path(folder).resolve()):
+        _, mount = found[0]
+        return mount.is_local
+    return any(each.is_local for each in of_device(device))  # this kernel does not tell the mount of a path
+
+
+def lacks_locks(folder: str) -> bool:
+    """Whether locks would count in this folder, but the kernel does not support them. Tries one on the folder."""
+    try:
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    except OSError:
+        return False
+    try:
+        if is_local(folder, os.fstat(descriptor).st_dev):
+            for command in (F_OFD_GETLK, F_OFD_SETLK):
+                _control(descriptor, command, fcntl.F_RDLCK, path="", slot=0, length=1)
+    except OSError as error:
+        return error.errno in UNSUPPORTED
+    finally:
+        os.close(descriptor)
+    return False
 
 
 def is_locked(id_file: int, path: str) -> bool:
     """Whether any process has a lock for this path, which is relative to the root of that open id file."""
     with suppress(OSError):
-        return _control(id_file, fcntl.F_OFD_GETLK, fcntl.F_WRLCK, path, 0, SLOTS) != fcntl.F_UNLCK
+        return _control(id_file, F_OFD_GETLK, fcntl.F_WRLCK, path, 0, SLOTS) != fcntl.F_UNLCK
     return False
 
 
@@ -83,6 +108,8 @@ class Lock:
         self._name, self._paths, self._slot = id_file, tuple(paths), int.from_bytes(os.urandom(3)) % SLOTS
         self._key = (id_file, 0)
         self._file: _IdFile | None = None
+        self.refusal = ""
+        """Why the kernel has refused the lock, if it has."""
 
     def take(self) -> None:
         with suppress(OSError):
@@ -92,7 +119,10 @@ class Lock:
                 shared = _FILES.get(self._key) if len(_OPEN) >= OWN_DESCRIPTORS_MAX else None
                 self._file = _FILES[self._key] = shared or _IdFile(self._name)
                 _OPEN.add(self._file)
-                self._set(self._file, fcntl.F_RDLCK)
+                try:
+                    self._set(self._file, fcntl.F_RDLCK)
+                except OSError as error:
+                    self.refusal = "the kernel has no OFD locks" if error.errno in UNSUPPORTED else str(error)
 
     def release(self, *, is_exit: bool = False) -> None:
         """A parent that exits after a fork leaves the lock to its child. A child leaves it to its parent."""
@@ -103,4 +133,4 @@ class Lock:
 
     def _set(self, file: _IdFile, kind: int) -> None:
         for path in self._paths:
-            _control(file.descriptor, fcntl.F_OFD_SETLK, kind, path, self._slot, 1)
+            _control(file.descriptor, F_OFD_SETLK, kind, path, self._slot, 1)

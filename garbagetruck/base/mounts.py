@@ -7,6 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from garbagetruck.base.platforms import IS_LINUX, O_PATH
+
 MOUNTS = "/proc/self/mountinfo"
 """Needed because `os.path.ismount` does not detect a bind mount within one disk."""
 LOCAL_KINDS = frozenset({"devtmpfs", "overlay", "proc", "ramfs", "rootfs", "sysfs", "tmpfs", "zfs"})
@@ -38,6 +40,14 @@ def table() -> list[Mount]:
     return [_mount(point, fields) for point, fields in rows(MOUNTS, 4) if "-" in fields]
 
 
+def of_device(device: int) -> list[Mount]:
+    """The mounts of the file system that has this `st_dev`."""
+    if not IS_LINUX:
+        return []
+    number = f"{os.major(device)}:{os.minor(device)}"
+    return [each for each in table() if each.device == number]
+
+
 def rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
     """Each folder that a table of mounts names, with the fields of its line."""
     try:
@@ -56,9 +66,9 @@ def _unescaped(field: str) -> str:
 
 def mount_id(path: Path) -> str:
     """The id of the mount that has this path, or its nearest folder that can be reached. A link is not followed."""
-    for each in (path, *path.parents) if hasattr(os, "O_PATH") else ():
+    for each in (path, *path.parents) if IS_LINUX else ():
         with suppress(OSError):
-            descriptor = os.open(each, os.O_PATH | os.O_NOFOLLOW)
+            descriptor = os.open(each, O_PATH | os.O_NOFOLLOW)
             try:
                 told = Path(f"/proc/self/fdinfo/{descriptor}").read_text(encoding="ascii")
             finally:

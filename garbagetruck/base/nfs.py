@@ -19,8 +19,7 @@ LINKS_MAX = 40
 @cache
 def share_kind(device: int) -> str:
     """The kind of a file system that shows another one, such as `nfs4`, `cifs` or `fuse`. Empty for a local one."""
-    number = f"{os.major(device)}:{os.minor(device)}" if IS_LINUX else ""
-    return next((each.kind for each in mounts.table() if each.device == number and not each.is_local), "")
+    return next((each.kind for each in mounts.of_device(device) if not each.is_local), "")
 
 
 def is_nfs(device: int) -> bool:

@@ -1,4 +1,10 @@
-"""Lets macOS and Windows import a node's modules, which the test cluster needs. Real nodes run only on Linux."""
+"""What differs between operating systems, and between builds of Python.
+
+Real nodes run only on Linux. macOS and Windows still import a node's modules, because the test cluster needs them.
+
+A Python that was built against an old C library lacks the names of some constants, although the kernel that it runs on
+knows them. The numbers are part of Linux's stable interface, so they are written out here. Use them only on Linux.
+"""
 
 import os
 import sys
@@ -9,7 +15,13 @@ try:
 except ImportError:  # Windows
     fcntl = resource = None  # type: ignore[assignment]
 
-__all__ = ["IS_LINUX", "NEEDS_LINUX", "fcntl", "resource"]
+__all__ = ["CLOCK_BOOTTIME", "F_OFD_GETLK", "F_OFD_SETLK", "IS_LINUX", "NEEDS_LINUX", "O_PATH", "fcntl", "resource"]
 
 NEEDS_LINUX = "this command needs Linux; run it in a container or in WSL. Client commands, such as `status`, work here"
-IS_LINUX = sys.platform == "linux" and hasattr(os, "O_PATH")
+IS_LINUX = sys.platform == "linux"
+
+CLOCK_BOOTTIME = 7
+F_OFD_GETLK = 36
+F_OFD_SETLK = 37
+O_PATH: int = getattr(os, "O_PATH", 0o10_000_000)
+"""Python's own value comes first, because Alpha, PA-RISC and SPARC have other numbers for this one."""

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from garbagetruck.base.platforms import IS_LINUX
+from garbagetruck.base.platforms import IS_LINUX, O_PATH
 
 RECALL_S = 0.25
 _NO_LINK_NO_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
@@ -50,7 +50,7 @@ def pinned(real: str | Path) -> Iterator[Path]:
     if not is_root():
         yield Path(real)
         return
-    descriptor = os.open(real, os.O_PATH | os.O_DIRECTORY)
+    descriptor = os.open(real, O_PATH | os.O_DIRECTORY)
     try:
         if (held := Path(f"/proc/self/fd/{descriptor}")).readlink() != Path(real):
             raise OSError(errno.ELOOP, f"{real} leads through a link now")

@@ -5,10 +5,26 @@ import os
 import signal
 import subprocess
 from contextlib import contextmanager
+from pathlib import Path
 
+import garbagetruck
+from garbagetruck.client import CleanupSettings
+from garbagetruck.cluster.handlers.witnesses import Locked
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import STOP_TIMEOUT_S, processes_of
 from tests.cluster_fixtures.ports import free_base_port
+from tests.support.applications import running
 from tests.support.waiting import until
+
+STOPPED_BLOCK = """
+import os, signal, garbagetruck
+from garbagetruck.client.session import stream
+
+stream.Stream._may_open = lambda _: False  # an open stream would keep the lease alive
+with garbagetruck.temp_file(ttl=1) as file:
+    print(file.path, flush=True)
+    os.kill(os.getpid(), signal.SIGSTOP)
+"""
 
 
 @contextmanager
@@ -41,3 +57,21 @@ def assert_leased_file_is_deleted(command, folder, cluster):
     lease = ["lease", "acquire", "upload", "--ttl=1s", "--cleanup=file:path=upload"]
     subprocess.run([*command, *lease, *flags], check=True)
     until(lambda: not file.exists())
+
+
+def endpoints_of(cluster):
+    return ",".join(node["api"] for node in cluster["nodes"])
+
+
+def assert_stopped_block_keeps_its_file(python, cluster):
+    """Without a silence wait, only its lock protects the file. It goes once the program is killed."""
+    variables = os.environ | {"GARBAGETRUCK_ENDPOINTS": endpoints_of(cluster)}
+    with garbagetruck.connect_sync(endpoints_of(cluster), timeout=60) as truck:
+        until(lambda: truck.status().feature_level == LEVEL_NEWEST)
+        truck.namespaces.set(cleanup=CleanupSettings(silence_wait_ms=0, grace_ms_min=0))
+        with running(python, "-Pc", STOPPED_BLOCK, env=variables, stdout=subprocess.PIPE, text=True) as program:
+            file = Path(program.stdout.readline().strip())
+            until(lambda: not file.is_file() or str(Locked()) in str(truck.resources.explain(str(file))))
+            assert file.is_file()
+            program.kill()
+            until(lambda: not file.exists())

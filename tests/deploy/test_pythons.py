@@ -8,16 +8,22 @@ from contextlib import ExitStack
 import pytest
 
 from tests.architecture.checkout import ROOT, project_table
-from tests.cluster_fixtures.first_run import assert_leased_file_is_deleted, up_with_tls
+from tests.cluster_fixtures.first_run import (
+    assert_leased_file_is_deleted,
+    assert_stopped_block_keeps_its_file,
+    up_with_tls,
+)
 from tests.deploy.environments import build_wheel, conda_python
 from tests.deploy.files import run
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
 VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(project_table()["project"]["classifiers"]))
+OLD_BUILD = "3.12.3"
+"""It lacks `os.O_PATH`, `fcntl.F_OFD_SETLK` and `time.CLOCK_BOOTTIME`."""
 
 
-@pytest.fixture(params=VERSIONS)
+@pytest.fixture(params=[*VERSIONS, OLD_BUILD])
 def command(request, tmp_path):
     """The `garbagetruck` of a new installation, which prints Python's deprecation warnings."""
     prefix = tmp_path / "python"
@@ -31,6 +37,7 @@ def command(request, tmp_path):
 def test_cluster_cleans_with_and_without_raft_tls(command, tmp_path):
     folder, tls = tmp_path / "cluster", tmp_path / "tls"
     with up_with_tls(command, folder, nodes=3) as cluster:
+        assert_stopped_block_keeps_its_file(tmp_path / "python/bin/python", cluster)
         assert_leased_file_is_deleted(command, folder, cluster)
 
     run(*command, "tls", "init", cluster["cluster_id"], "--dir", tls)

@@ -1,6 +1,7 @@
 """Runs Python as if on macOS or Windows, by removing the names that those lack. Children inherit that.
 
 `sys.platform` stays as it is: compiled libraries, and the standard library, would look for parts that are not here.
+Only `base/platforms.py` sees another one.
 """
 
 import os
@@ -43,6 +44,11 @@ for table in {tables!r}:
 if hasattr(os, "process_cpu_count"):  # it was defined for a system with `sched_getaffinity`
     os.process_cpu_count = os.cpu_count
 
+real_platform = sys.platform
+sys.platform = "win32" if {is_windows} else "darwin"
+import garbagetruck.base.platforms
+sys.platform = real_platform
+
 def audit(event, arguments):
     if event in ("open", "os.scandir", "os.listdir") and str(arguments[0]).startswith("/proc"):
         raise FileNotFoundError(2, "No such file or directory", arguments[0])
@@ -53,6 +59,7 @@ sys.addaudithook(audit)
 
 if {is_windows}:
     sys.modules.update(dict.fromkeys({modules!r}.split()))
+    garbagetruck.base.platforms.fcntl = garbagetruck.base.platforms.resource = None
     del asyncio.SelectorEventLoop.add_signal_handler
     os.supports_dir_fd.clear()
     importlib.reload(shutil)  # it chooses its `rmtree` by that

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from garbagetruck.base.nfs import refresh_path
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
@@ -192,7 +193,7 @@ def root_trash(folder: str) -> Iterator[RootTrash]:
     refresh_path(Path(root.real, TRASH))
     with contextlib.ExitStack() as opened:
         with _explained(f"{folder}: "):
-            descriptor = opened.enter_context(closing(os.open(root.real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
+            descriptor = opened.enter_context(closing(os.open(root.real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
             trash = None
             if (found := look(descriptor, TRASH.encode())) is not None:
                 owner = _owner(root.real, descriptor, found)

@@ -35,8 +35,9 @@ import time
 from collections.abc import Collection
 from typing import Any
 
+from garbagetruck.base.in_use import UNSUPPORTED
 from garbagetruck.base.nfs import refresh_name, share_kind
-from garbagetruck.base.platforms import fcntl
+from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
 from garbagetruck.base.privileged import open_plain, pinned
 from garbagetruck.base.roots import LOCK_HELD
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
@@ -97,8 +98,13 @@ def try_lock(descriptor: int, device: int) -> bool:
 
 
 def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
+    """Lock or unlock all bytes of a local file. If the kernel cannot, `flock` has to do, and the node warns."""
     if not share_kind(device):
-        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _ALL_BYTES.pack(kind))
+        try:
+            fcntl.fcntl(descriptor, F_OFD_SETLK, _ALL_BYTES.pack(kind))
+        except OSError as error:
+            if error.errno not in UNSUPPORTED:
+                raise
 
 
 def require_free(path: str) -> None:

@@ -514,6 +514,8 @@ class FileHandler(BatchHandler):
     def _adopt(self, state: RootState) -> None:
         """Set a root's state. If it overlaps another root, mark it unusable and raise `HandlerSettingsError`."""
         name = state.root.name
+        if state.warning and state.warning != self._states[name].warning:
+            _log.warning("file_root_unsafe", handler=self._name, root=name, warning=state.warning)
         self._states[name] = state
         self._set_roots([state.root if each.name == name else each for each in self._roots])
         self._observations.pop(name, None)

@@ -16,6 +16,7 @@ from typing import Annotated
 import msgspec
 
 from garbagetruck.base.hosts import store_mark
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root, open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.roots import read_id
@@ -56,7 +57,7 @@ class ProgressFile:
 
     def present_id(self) -> str:
         """The id that the folder has now, whichever that is. Raises as `read_id` does."""
-        with closing(os.open(self.root, os.O_PATH | os.O_DIRECTORY)) as folder:
+        with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             return read_id(self.root, folder)
 
     def read(self) -> Progress | None:
@@ -82,7 +83,7 @@ class ProgressFile:
 
     @contextlib.contextmanager
     def _pinned(self) -> Iterator[Path]:
-        with closing(os.open(self.root, os.O_PATH | os.O_DIRECTORY)) as folder:
+        with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             if read_id(self.root, folder) != self.root_id:
                 raise RootChangedError(f"the root {self.root} has just changed")
             yield Path(f"/proc/self/fd/{folder}", self.path.name)

@@ -45,6 +45,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from garbagetruck.base.nfs import is_nfs, refresh_name
+from garbagetruck.base.platforms import O_PATH
+from garbagetruck.base.xattrs import getxattr, listxattr
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, changed
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import (
@@ -357,7 +359,7 @@ class Removal:
         if self._is_nfs:
             refresh_name(self.place.name, parent)
         try:
-            descriptor = os.open(self.place.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+            descriptor = os.open(self.place.name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except FileNotFoundError:
             return None
         batch.close_later(descriptor)
@@ -618,7 +620,7 @@ def _check_stamp(descriptor: int, token: int) -> None:
     # A descriptor opened with O_PATH takes no fgetxattr; its name under /proc leads to the same thing.
     path = f"/proc/self/fd/{descriptor}"
     try:
-        stamp = os.getxattr(path, STAMP)
+        stamp = getxattr(path, STAMP)
     except PermissionError as error:
         if STAMP not in _attributes(path):
             return
@@ -638,7 +640,7 @@ def _check_stamp(descriptor: int, token: int) -> None:
 def _attributes(path: str) -> list[str]:
     """The names of its extended attributes. Unlike their values, they need no permission to read the thing."""
     try:
-        return os.listxattr(path)
+        return listxattr(path)
     except OSError as error:
         if error.errno in _NO_STAMP:
             return []

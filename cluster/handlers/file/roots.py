@@ -24,8 +24,10 @@ from pathlib import Path
 
 from garbagetruck.base.files import is_there, replace_file
 from garbagetruck.base.hosts import HOST_FILE
+from garbagetruck.base.in_use import lacks_locks
 from garbagetruck.base.mounts import MOUNTS, rows
 from garbagetruck.base.nfs import refresh_path, share_kind
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -69,6 +71,10 @@ _UNSAFE_OPTIONS = {
     "nocto": "`nocto`, so a node may not see what the others write",
 }
 """Of NFS. They do harm only together with another fault, so they get a warning."""
+NO_LOCKS = (
+    "the kernel has no OFD locks, so a cleanup cannot see that a stopped program still uses a file, and cannot lock out"
+    " nodes that mount this disk over NFS; use Linux 3.15 or newer, or update the sandbox, such as gVisor"
+)
 
 
 class Markers:
@@ -279,7 +285,7 @@ def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -
 @contextlib.contextmanager
 def _opened(configured: str) -> Iterator[tuple[str, int]]:
     real = os.path.realpath(configured, strict=True)
-    with closing(os.open(real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+    with closing(os.open(real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
         yield real, descriptor
 
 
@@ -316,6 +322,8 @@ def _lookup_problem(real: str, device: int) -> str | None:
 
 def mount_warning(real: str) -> str:
     """What makes cleanups in a root less safe than they should be, with the remedy."""
+    if lacks_locks(real):
+        return NO_LOCKS
     point, kind, options = mount_of(real, 0)
     risks = [_UNSAFE_OPTIONS[each] for each in options if each in _UNSAFE_OPTIONS and kind in ("nfs", "nfs4")]
     return f"{point} is mounted with {', and with '.join(risks)}; mount it without that" if risks else ""

@@ -28,7 +28,7 @@ from typing import Self
 
 from garbagetruck.base.files import is_there
 from garbagetruck.base.nfs import is_nfs, refresh_name, refresh_path
-from garbagetruck.base.platforms import IS_LINUX
+from garbagetruck.base.platforms import IS_LINUX, O_PATH
 from garbagetruck.base.privileged import is_root, pinned
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.handlers.file.paths import Root
@@ -101,7 +101,7 @@ def rename_no_replace(
 @functools.cache
 def has_openat2() -> bool:
     """Whether this process may call openat2: an older kernel has not got it, a container's filter may forbid it."""
-    descriptor = _openat2(_AT_FDCWD, b".", os.O_PATH | _DIRECTORY_FLAGS)
+    descriptor = _openat2(_AT_FDCWD, b".", O_PATH | _DIRECTORY_FLAGS)
     if descriptor < 0:
         return False
     os.close(descriptor)
@@ -121,7 +121,7 @@ def open_directory(directory: int, name: bytes, *, to_list: bool = False) -> int
     `FileNotFoundError`; `NotADirectoryError` for anything else than a directory, a symbolic link included; `OSError`
     with `EXDEV` for a mount point.
     """
-    flags = _DIRECTORY_FLAGS | (os.O_RDONLY if to_list else os.O_PATH)
+    flags = _DIRECTORY_FLAGS | (os.O_RDONLY if to_list else O_PATH)
     if not has_openat2():
         return os.open(name, flags, dir_fd=directory)
     descriptor = _openat2(directory, name, flags)
@@ -286,7 +286,7 @@ class Folders:
 
 def _open_root(root: Root, expected: RootIdentity) -> int:
     try:
-        descriptor = os.open(root.real, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = os.open(root.real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
         raise RootChangedError(f"the root {root.real} cannot be opened: {error.strerror}") from error
     try:
@@ -390,7 +390,7 @@ def _is_in_layer(status: os.stat_result, parent: int, name: bytes, device: int) 
         return False
     if not has_openat2():
         return True  # the kernel refuses to rename a mount point
-    descriptor = _openat2(parent, name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    descriptor = _openat2(parent, name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     if descriptor < 0:
         return ctypes.get_errno() != errno.EXDEV
     os.close(descriptor)

@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, store_mark
 from garbagetruck.base.mounts import Mount, mount_id, mounts_at
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root, open_mark, pinned
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import NOT_OURS
@@ -68,7 +69,7 @@ class HostRoot(Markers):
         if problem := problem_with(self.real):
             raise HostError(problem)
         try:
-            with pinned(self.real) as folder, closing(os.open(folder, os.O_PATH)) as descriptor:
+            with pinned(self.real) as folder, closing(os.open(folder, O_PATH)) as descriptor:
                 self._owner = os.geteuid() if (owner := owner_of_new_files(descriptor)) is None else owner
                 self.owners = (0, self._owner, folder.stat().st_uid) if is_root() else ()
                 has_id, is_bound = self._read(folder, HOST_FILE), self._is_bound(folder)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import structlog
 
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import Markers, fence, file_handlers, floor, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
@@ -243,7 +244,7 @@ async def test_the_floor_purges_without_room_and_without_a_clock(tmp_path, monke
     (tmp_path / trash.TRASH / "clock").unlink()
     monkeypatch.setattr(floor.Room, "needs_purge", lambda *_: True)
     purger = purging.Purger(0, floor=floor.Floor(share=0.05))
-    with no_room(), walk.closing(os.open(tmp_path, os.O_PATH)) as descriptor:
+    with no_room(), walk.closing(os.open(tmp_path, O_PATH)) as descriptor:
         await eventually(lambda: purger.turn(descriptor) and not traces(tmp_path))
     assert ([path for _, path in purger.take_lost()], purger.space.purges_failed) == (["folder", "file"], 0)
 
@@ -251,7 +252,7 @@ async def test_the_floor_purges_without_room_and_without_a_clock(tmp_path, monke
 async def test_i13_a_folder_that_was_partly_purged_in_place_is_not_restored(tmp_path):
     folder_of(tmp_path, 4)
     await throw_away(tmp_path, "folder")
-    with root_trash(str(tmp_path)) as listed, walk.closing(os.open(tmp_path, os.O_PATH)) as descriptor:
+    with root_trash(str(tmp_path)) as listed, walk.closing(os.open(tmp_path, O_PATH)) as descriptor:
         (entry,), removed = listed.entries(), []
         stops = pytest.raises(walk.StoppedError)
         with trash.opened_trash(descriptor) as opened, opened.shard(entry.key) as shard, no_room(), stops:
@@ -268,7 +269,7 @@ async def test_the_lock_of_a_removed_shard_is_not_held(tmp_path, monkeypatch):
         return True
 
     await throw_away(tmp_path, "42")
-    with walk.closing(os.open(tmp_path, os.O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
+    with walk.closing(os.open(tmp_path, O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
         (name,) = opened.shards()
         opened.remove_if_empty(name)
         trash_command(tmp_path, "restore", "42")

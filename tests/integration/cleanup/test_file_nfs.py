@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck.base import nfs, privileged
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.cleanup.adapters import spaces_of
 from garbagetruck.cluster.handlers.file import handler as handler_module
@@ -129,7 +130,7 @@ async def test_i4_a_lock_that_stays_taken_is_named_and_costs_no_attempt(root, mo
         call = call_of(handler, here, identity=await handler.observe(here))
         with (
             Fence(str(root), CLUSTER_ID),
-            walk.closing(os.open(root, os.O_PATH)) as folder,
+            walk.closing(os.open(root, O_PATH)) as folder,
             trash.opened_trash(folder, create=True) as opened,
             opened.shard(call.idempotency_key, create=True) as shard,
             shard.locked(),

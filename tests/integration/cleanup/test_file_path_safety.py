@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
@@ -117,7 +118,7 @@ async def test_i1_file_on_other_device_is_refused(
 def test_openat2_detects_mount_point() -> None:
     if not walk.has_openat2():
         pytest.skip("this kernel has no openat2")
-    directory = os.open("/", os.O_PATH | os.O_DIRECTORY)
+    directory = os.open("/", O_PATH | os.O_DIRECTORY)
     try:
         with pytest.raises(OSError, match="cross-device"):
             walk.open_directory(directory, b"proc")

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.chaos.processes.small_disk import SIZE_BYTES, SmallDisk
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import file_handlers, floor, purging, survey, trash, walk
@@ -52,7 +53,7 @@ class FakeDisk:
         """A second passes before each round. By default, a dip has lasted in the end."""
         for number, purger in enumerate(purgers * count):
             self.now_ms += 0 if number % len(purgers) else 1_000
-            with walk.closing(os.open(self.root, os.O_PATH)) as descriptor:
+            with walk.closing(os.open(self.root, O_PATH)) as descriptor:
                 purger.turn(descriptor)
         return in_trash(self.root)
 
@@ -413,7 +414,7 @@ async def test_a_disk_that_frees_late_keeps_its_newest_entries(small, kind, monk
     await throw_away(small.path, *NAMES)
     run("sync", "-f", small.path)
     purger = Purger(0, floor=Floor(size_bytes=shutil.disk_usage(small.path).free + 6 * MIB))
-    with walk.closing(os.open(small.path, os.O_PATH)) as descriptor:
+    with walk.closing(os.open(small.path, O_PATH)) as descriptor:
         for _ in range(20):
             purger.turn(descriptor)
     assert in_trash(small.path) == NAMES[2:]

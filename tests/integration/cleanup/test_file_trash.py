@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 import structlog
 
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import run_directly
@@ -316,7 +317,7 @@ def clocks(monkeypatch):
 
 
 def turn(purger, root):
-    with walk.closing(os.open(root, os.O_PATH)) as descriptor:
+    with walk.closing(os.open(root, O_PATH)) as descriptor:
         return purger.turn(descriptor)
 
 
@@ -468,7 +469,7 @@ async def test_purge_runs_and_logs_without_trash_option(root, clocks, monkeypatc
     await throw_away(root, "42", "folder")
     purger = started(root)
     clocks.advance(8)
-    with walk.closing(os.open(root, os.O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
+    with walk.closing(os.open(root, O_PATH)) as descriptor, trash.opened_trash(descriptor) as opened:
         purger.clock.synchronize(opened)
     monkeypatch.setattr(handler_module, "FIRST_PURGE_S", 0)
     monkeypatch.setattr(trash, "empty_tree", refuse)

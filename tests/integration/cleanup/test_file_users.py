@@ -9,6 +9,7 @@ import pytest
 import structlog
 
 from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id
+from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.cli.processes.worker_running import open_root
@@ -133,7 +134,7 @@ def test_hard_link_that_is_removed_after_opening_is_refused(root, outside, monke
 def test_planted_clock_is_not_written(root, outside, kind):
     (root / trash.TRASH).mkdir()
     plant(root / trash.TRASH / "clock", kind, outside)
-    with walk.closing(os.open(root, os.O_PATH)) as folder, trash.opened_trash(folder) as opened:
+    with walk.closing(os.open(root, O_PATH)) as folder, trash.opened_trash(folder) as opened:
         assert RunningClock().synchronize(opened) > 0
 
 
@@ -144,7 +145,7 @@ def test_new_id_that_is_swapped_for_a_link_changes_no_mode(root, outside, monkey
 
 
 def test_probe_that_is_swapped_names_no_other_owner(root, monkeypatch):
-    with walk.closing(os.open(root, os.O_PATH)) as folder:
+    with walk.closing(os.open(root, O_PATH)) as folder:
         calls = after_first(monkeypatch, os, "open", lambda name, *_: swap(root / name, root.parent))
         assert (rehearsal.owner_of_new_files(folder), len(calls)) == (0, 1)
 

@@ -1,9 +1,13 @@
-"""Who has the lock of a block after a fork."""
+"""Where a block gets its lock, and who has it after a fork."""
 
+import os
 import subprocess
 import sys
 
 import pytest
+
+from garbagetruck.base import mounts
+from garbagetruck.base.in_use import Lock, is_locked
 
 PROGRAM = """
 import os, sys
@@ -49,3 +53,14 @@ def test_lock_after_fork(tmp_path, case):
     steps, expected = CASES[case]
     command = [sys.executable, "-c", PROGRAM.format(f"{steps}\nprint(locked())"), tmp_path / "id"]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip() == str(expected)
+
+
+def test_lock_is_taken_where_the_kernel_does_not_tell_the_mount_of_a_path(tmp_path, monkeypatch):
+    device = tmp_path.stat().st_dev
+    disk = mounts.Mount("1", f"{os.major(device)}:{os.minor(device)}", "/", "/", "ext4", "/dev/sda")
+    monkeypatch.setattr(mounts, "table", lambda: [disk])
+    monkeypatch.setattr(mounts, "mount_id", lambda _: "")
+    with (tmp_path / "id").open("w") as id_file:
+        lock = Lock(id_file.name, ["upload"])
+        lock.take()
+        assert is_locked(id_file.fileno(), "upload")

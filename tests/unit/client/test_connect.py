@@ -79,7 +79,7 @@ async def test_a_slow_link_connects():
 
 
 def test_macos_clock_runs_during_sleep(monkeypatch):
-    monkeypatch.delattr(time, "CLOCK_BOOTTIME")
+    monkeypatch.setattr("garbagetruck.client.world.IS_LINUX", False)
     monkeypatch.setattr("platform.system", lambda: "Darwin")
     monkeypatch.setattr(time, "clock_gettime_ns", {time.CLOCK_MONOTONIC_RAW: 7}.get)
     assert boottime_ns() == 7
