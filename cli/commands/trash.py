@@ -131,12 +131,15 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """Delete things in the trash for good, before their time.
 
-    Every chosen version of a path is deleted. If --until is a day without a time, what was trashed on that day stays.
+    Every chosen version of a path is deleted. If --until is a whole day or week, what was trashed during it stays.
     """
     selection, dry_run = invocation.selection(paths), invocation.dry_run
     if (until := invocation.until) and until.last_ms > until.first_ms + 999:  # in doubt, less is deleted
         selection = replace(selection, until_ms=until.first_ms)
-        note("What was trashed on the day of --until stays. To purge that, too, add the time 23:59:59 to the day.")
+        note(
+            "What was trashed on the day of --until stays, or in its week if you gave one. To purge that, too, give the last"
+            " day with the time 23:59:59."
+        )
     with _opened(root) as trash:
         if not trash.exists and not trash.is_marked():  # an erasure must not pass on a wrong path or a missing disk
             fail(f"{root} is not a root: no node or worker has marked it; check the path, and mount its disk")

@@ -80,6 +80,8 @@ def time_of(text: str) -> float | None:
     if text[4:5] != "-" or not (found := _ISO_TIME.fullmatch(text)):
         epoch = _EPOCH.fullmatch(text)
         return float(text) / (1_000 if epoch[2] else 1) if epoch else None
+    if found["week"]:
+        return None
     try:
         whole_day = "" if found["time"] else " 23:59:59"  # nothing may seem older than it is
         read = dt.datetime.fromisoformat(text + whole_day)

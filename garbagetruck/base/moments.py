@@ -10,8 +10,14 @@ from garbagetruck.base.durations import DurationError, parse_duration_ms
 
 FORMS = "2h (ago), 02:00, 'yesterday 23:00', 2026-12-23 or 2026-12-23T02:00+01:00"
 # The patterns are compiled at their first use, because every command imports this module.
-ISO_TIME = r"""(?ix) \d{4}-?(?:\d\d-?\d\d|w\d\d-?\d)
-    (?P<time>[^\d+-] \d\d(?!-\d\d(?!:)) (?::?\d\d(?::?\d\d(?P<fraction>[.,]\d+)?)?)? (?:[ ]?(?:z|[+-][\d:]+))?)?"""
+ISO_TIME = r"""(?ix)
+    \d{4} -? (?: \d\d-?\d\d | w\d\d-?\d | (?P<week>w\d\d) )
+    (?P<time>
+        (?: [^\d+-] | [+-](?=\d\d:?\d\d:?\d\d) )  # without seconds, a sign would begin the day's offset
+        \d\d (?! -\d\d(?![:\d]) )
+        (?: :?\d\d (?: :?\d\d (?P<fraction>[.,:]\d+)? )? )?
+        (?: [ ]? (?: z | [+-][\d:]+ ) )?
+    )?"""
 """What `fromisoformat` reads as it is meant. It takes 02.30 and 02-30 for 02:00, and a day's offset for its time."""
 _BLANK_AT_UNIT = r" (?![0-9])|(?<![0-9]) "
 _UNIT_WORD = r"(?i)(?:week|day|hour|hr|minute|min|second|sec)s?|w"
@@ -23,7 +29,7 @@ class MomentError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """What a typed time covers, in milliseconds since 1970: a whole day, or a whole second as lists show it."""
+    """What a typed time covers, in milliseconds since 1970: a whole week or day, or a second as lists show it."""
 
     first_ms: int
     last_ms: int
@@ -57,9 +63,21 @@ def parse_moment(text: str, now: dt.datetime) -> Moment:
             read = read.replace(tzinfo=read.tzinfo or now.tzinfo)
             if no_date:
                 read += ((now.astimezone() if read.tzinfo else now) - read) // day * day
-            last_ms = _ms(read, 0 if found["fraction"] else 999) if found["time"] else _ms(read + day, -1)
-            return Moment(_ms(read), last_ms)
+            return Moment(_ms(read), _last_ms(read, found))
     raise MomentError(f"{reprlib.repr(text)} is not a time; write it as in {FORMS}")
+
+
+def _last_ms(first: dt.datetime, typed: re.Match[str]) -> int:
+    """The last millisecond of the second, day or week that was typed."""
+    if typed["fraction"]:
+        return _ms(first)
+    if typed["time"]:
+        return _ms(first, 999)
+    span = dt.timedelta(weeks=1) if typed["week"] else dt.timedelta(days=1)
+    try:
+        return _ms(first + span, -1)
+    except (OverflowError, ValueError):  # 9999-12-31, which people write for "no end"
+        return _ms(first)
 
 
 def _ms(moment: dt.datetime, later_ms: int = 0) -> int:

@@ -229,5 +229,5 @@ async def test_day_is_listed_whole_but_purged_only_with_its_time(root, at):
     await throw_away(root, "a")
     day = f"{NOON.astimezone():%Y-%m-%d}"
     assert paths(trash_command(root, "list", "--since", day, "--until", day)) == ["a"]
-    assert "add the time 23:59:59" in trash_command(root, "purge", "--until", day, "--yes")[1]
+    assert "with the time 23:59:59" in trash_command(root, "purge", "--until", day, "--yes")[1]
     assert paths(trash_command(root, "purge", "--until", f"{day} 23:59:59", "--yes")) == ["a"]
