@@ -46,7 +46,7 @@ class World:
     keeps a simulation deterministic."""
     new_secret: Callable[[int], bytes] = secrets.token_bytes
     """So many unguessable bytes, for the names of temporary things and for tickets."""
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
     """For the blocks that have none. They name the program, since all blocks of a host share one holder."""
 
 

@@ -155,7 +155,8 @@ class OnOwnLoop(_Wrapper):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        return await self._forward(lambda: self._inner.observe(parameters))
+        plain = dict(parameters)  # a plug-in may serialize them, which fails for a subclass such as `Doubted`
+        return await self._forward(lambda: self._inner.observe(plain))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:

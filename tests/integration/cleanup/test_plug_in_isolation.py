@@ -16,6 +16,7 @@ from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettings
+from garbagetruck.cluster.handlers.witnesses import Doubted
 from garbagetruck.cluster.machine.model import ReportResult
 from tests.integration.cleanup.calls import call_of
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
@@ -65,6 +66,16 @@ async def test_calls_run_on_separate_thread() -> None:
         assert await handler.observe(NAMED) == "seen-x"
         assert await handler.clean(call_of(handler, NAMED)) == CleanupResult.already_gone()
     assert threads == ["handler-probe"]
+
+
+async def test_plug_in_observes_a_plain_dict() -> None:
+    async def name_type(parameters):
+        return type(parameters).__name__
+
+    probe = ProbeHandler()
+    probe.on_observe = name_type
+    async with started(probe) as handler:
+        assert await handler.observe(Doubted(NAMED, quiet_ms=0)) == "dict"
 
 
 @pytest.mark.parametrize("error", [RuntimeError("boom"), SystemExit(3), KeyboardInterrupt()])

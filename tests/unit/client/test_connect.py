@@ -4,6 +4,7 @@ import datetime as dt
 import socket
 import time
 import traceback
+from copy import copy
 from pathlib import Path
 
 import grpc
@@ -11,7 +12,7 @@ import pytest
 
 from garbagetruck import Cleanup, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
 from garbagetruck.base.hosts import holder_host
-from garbagetruck.client.world import boottime_ns
+from garbagetruck.client.world import boottime_ns, real_world
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
 from tests.support.silent_proxy import behind
 from tests.support.waiting import eventually
@@ -169,3 +170,8 @@ async def test_i12_calls_are_sent_despite_bad_token_file(node, clock, tmp_path, 
         file.write_text(TOKEN)
         clock.advance(1)
         assert (await truck.acquire("a", ttl=30)).id == "lease-1"
+
+
+def test_world_is_hashable():
+    world = real_world()
+    assert hash(world) == hash(copy(world))
