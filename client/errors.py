@@ -12,6 +12,7 @@ the class of its gRPC status, never to a milder one. This module does not import
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
+from typing import Self
 
 from garbagetruck.base.printing import printable, without_tickets
 
@@ -275,6 +276,22 @@ class PermissionDenied(Refused):
 
 class Unauthenticated(Refused):
     """The caller did not prove who it is."""
+
+
+# Each of the next two has two parents, because version 0.5 raised one of them and version 0.6 the other.
+
+
+class LeasedByOtherTenant(PermissionDenied, TargetInUse):
+    """The thing is leased in a namespace that the caller's grant does not have."""
+
+
+class Unanswered(Unavailable, DeadlineExceeded):
+    """A read got no answer in time. It was a step of a block, or its node had just been unavailable."""
+
+    @classmethod
+    def like(cls, error: GarbageTruckError) -> Self:
+        """Make one with the message and the details of `error`."""
+        return cls(error.message, reason=error.reason, metadata=error.metadata, retry_after_s=error.retry_after_s)
 
 
 def invalid(field: str, problem: str) -> InvalidArgument:

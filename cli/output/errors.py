@@ -24,8 +24,8 @@ _BY_ERROR: tuple[tuple[type[errors.GarbageTruckError], Exit], ...] = (
     (errors.LeaseLost, Exit.PRECONDITION),
     (errors.SessionLost, Exit.PRECONDITION),
     (errors.OutcomeUnknown, Exit.UNKNOWN),
-    (errors.DeadlineExceeded, Exit.UNKNOWN),
     (errors.Unavailable, Exit.UNREACHABLE),
+    (errors.DeadlineExceeded, Exit.UNKNOWN),
     (errors.GarbageTruckError, Exit.REFUSED),
 )
 

@@ -40,6 +40,7 @@ from garbagetruck.client.errors import (
     GarbageTruckError,
     OutcomeUnknown,
     RequestTooOld,
+    Unanswered,
     Unauthenticated,
     Unavailable,
 )
@@ -514,9 +515,7 @@ class Connection:
                 if error.reason in ABOUT_ONE_NODE | BY_GRANTS:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
                 raise final_error(self._explained(error), unknown=unknown) from failure
-            # A node that restarts may be back too late to answer. Then its outage is the cause.
-            earlier, is_silent = errors.pop(endpoint.address, None), isinstance(error, DeadlineExceeded)
-            errors[endpoint.address] = earlier if isinstance(earlier, Unavailable) and is_silent else error
+            errors[endpoint.address] = _error_of_node(errors.pop(endpoint.address, None), error)
             failures += 1
             delay_s = self._move_on(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
@@ -738,6 +737,13 @@ def _reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]) -> R
     if uncertain_since_ns is None:
         return Reply(message, sent_ns, sent_ns)
     return Reply(message, sent_ns, min(sent_ns, uncertain_since_ns), uncertain=True)
+
+
+def _error_of_node(earlier: GarbageTruckError | None, latest: GarbageTruckError) -> GarbageTruckError:
+    """Choose what to report of one node. If it is back from an outage too late to answer, that outage is the cause."""
+    if isinstance(earlier, Unavailable) and isinstance(latest, DeadlineExceeded):
+        return Unanswered.like(earlier)
+    return latest
 
 
 def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:

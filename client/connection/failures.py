@@ -87,6 +87,8 @@ def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
     reason = info.reason if info.domain == DOMAIN else ""
     code_name = _CODE_NAMES.get(status.code, "UNKNOWN")
     kind = errors.BY_REASON.get(reason) or errors.BY_CODE.get(code_name, errors.OutcomeUnknown)
+    if kind is errors.PermissionDenied and info.metadata.get("leased") == "elsewhere":
+        kind = errors.LeasedByOtherTenant
     delay = retry.retry_delay
     error = kind(
         status.message or code_name,

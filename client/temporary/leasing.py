@@ -28,6 +28,7 @@ from garbagetruck.client.errors import (
     SessionEnded,
     SessionLost,
     SessionNotFound,
+    Unanswered,
     Unavailable,
 )
 from garbagetruck.client.lease import Lease
@@ -125,7 +126,7 @@ class Leasing:
                     raise FeatureNotBuilt(TOO_OLD) from None
                 raise
             except DeadlineExceeded as error:  # a program that begins a block has asked for no read
-                raise error if timeout is not None else Unavailable(error.message) from None
+                raise error if timeout is not None else Unanswered.like(error) from None
             self._answered_s = loop.time()
         return answer.message
 

@@ -40,6 +40,9 @@ KEEP_TRIES_MAX = 3
 """How often a keep looks for the owner, if that changes between the look and the operation."""
 NOT_LEASED: dict[str, Any] = {"leased": "no"}
 """The metadata of a refused keep whose thing no lease owns. A client then only warns."""
+LEASED_ELSEWHERE: dict[str, Any] = {"leased": "elsewhere"}
+"""The metadata of a refusal whose thing another tenant leases."""
+MAY_NOT_ASK = 'grant "{}" may not ask whether objects exist outside its `cleanups`'
 
 Naming = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_pb2.HandOverRequest
 """The requests that name a thing by its place or a ticket."""
@@ -132,6 +135,8 @@ class _Thing:
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
     machine, thing = call.node.machine, await _find(call, request)
+    if not request.ticket and _is_kept_by_other_tenants(call, thing):
+        return _as_if_untracked(call, thing)
     cleanup, doubt = thing.cleanup if thing.ownership.owner is None else None, ""
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
         if request.ticket or call.rights.sight.may_scan(cleanup.target):
@@ -188,7 +193,7 @@ def _without_bucket(call: Call, place: temporary_pb2.Place) -> str:
         raise _gone(place, "was cleaned")
     if DRAWN_NAME.search(place.path):
         _deny_owner(call, place)
-    return f'grant "{grant.name}" may not ask whether objects exist outside its `cleanups`'
+    return MAY_NOT_ASK.format(grant.name)
 
 
 def _deny_owner(call: Call, place: temporary_pb2.Place) -> None:
@@ -219,7 +224,8 @@ async def _find(call: Call, request: Naming) -> _Thing:
     """The caller may go on from the same view, until it awaits something else."""
     await _begin(call, request)
     if not request.ticket:
-        _hide_other_tenants(call, thing := _match(call, request.place))
+        thing = _match(call, request.place)
+        _refuse_if_another_tenant_leases(call, thing)
         return _leasable(call, _usable(call, request.place, thing))
     place, lease = tickets.place_of(call, request.ticket), tickets.lease_of(call, request.ticket)
     is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
@@ -311,14 +317,36 @@ def _is_leased_by_caller(call: Call, thing: _Thing) -> bool:
     return any(each and each.namespace == call.namespace and call.rights.owns(each.holder) for each in leases)
 
 
-def _hide_other_tenants(call: Call, thing: _Thing) -> None:
-    """A leased thing has to be refused. So a kept one is, too, or the answer would tell them apart."""
-    found, grant = thing.ownership, call.rights.grant
-    if thing.cleanup and not grant.may_scan(thing.cleanup.target):
-        namespaces = call.node.machine.keepers_around(thing.cleanup.target) if found.is_kept else set()
-        namespaces |= {found.owner.namespace} if found.owner else set()
-        if namespaces and not any(map(grant.enters, namespaces)):
-            call.rights.deny(f"use {places.location_of(thing.place)}, which is another tenant's", grant.cleanups)
+def _refuse_if_another_tenant_leases(call: Call, thing: _Thing) -> None:
+    owner = thing.ownership.owner
+    if thing.cleanup is None or owner is None or thing.ownership.is_kept:
+        return
+    grant = call.rights.grant
+    if not grant.enters(owner.namespace) and not grant.may_scan(thing.cleanup.target):
+        action = f"use {places.location_of(thing.place)}, which is another tenant's"
+        call.rights.deny(action, grant.cleanups, **LEASED_ELSEWHERE)
+
+
+def _is_kept_by_other_tenants(call: Call, thing: _Thing) -> bool:
+    """Whether the thing needs no lease, because of keeps that the caller has no right to see."""
+    if thing.cleanup is None or thing.ownership.owner is not None or not thing.ownership.is_kept:
+        return False
+    sight = call.rights.sight
+    if sight.may_scan(thing.cleanup.target):
+        return False
+    keepers = call.node.machine.keepers_around(thing.cleanup.target)
+    return bool(keepers) and not any(map(sight.enters, keepers))
+
+
+def _as_if_untracked(call: Call, thing: _Thing) -> temporary_pb2.FindOwnerResponse:
+    """Answer for a kept thing as for an untracked one. It is permanent, so it passes where that would be refused."""
+    doubt = ""
+    if places.is_in_bucket(thing.place):
+        doubt = MAY_NOT_ASK.format(call.rights.grant.name)
+    else:
+        with suppress(CallError):
+            doubt = _doubt(call, thing)
+    return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt)
 
 
 def _usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _Thing:

@@ -171,16 +171,32 @@ async def test_tenant_does_not_learn_whether_an_object_exists(api, name, caplog)
     assert caplog.text.count("protects nothing") == (answers["tenant"] == {"entered"}) == (name != DRAWN)
 
 
-@pytest.mark.parametrize("method", ["FindOwner", "Keep", "HandOver"])
-async def test_tenant_does_not_learn_whether_another_keeps_or_leases(api, method):
+@pytest.mark.parametrize("caught", [garbagetruck.PermissionDenied, garbagetruck.TargetInUse])
+async def test_what_another_tenant_leases_raises_the_errors_of_both_releases(api, caught):
     await api.admin.namespaces.set("team")
-    asked = {"secret": bytes(16), "ttl_ms": 1000} if method == "HandOver" else {}
     async with api.admin.in_namespace("team").temp_file("s3://media/theirs/") as thing:
-        call = partial(Caller(api.channel, "tenant").reason, method, place={"root": "s3://media", "path": thing.key})
-        leased = await call(**asked), await outcome(api.tenant.use(thing))
+        with pytest.raises(caught) as raised:
+            async with api.tenant.use(thing):
+                pass
+    assert raised.value.reason == "PERMISSION_DENIED"
+    assert "team" not in f"{raised.value} {raised.value.metadata}"
+
+
+@pytest.mark.parametrize("name", ["named", DRAWN])
+async def test_what_another_tenant_keeps_is_used_like_an_untracked_thing(api, name):
+    async def answer(grant, name):
+        place = {"root": "s3://media", "path": f"theirs/{name}"}
+        found = await Caller(api.channel, grant)("FindOwner", place=place)
+        return found.resource, found.is_kept, found.doubt
+
+    await api.admin.namespaces.set("team")
+    api.bucket.objects = {f"theirs/{name}"}
+    async with api.admin.in_namespace("team").use(f"s3://media/theirs/{name}") as thing:
         await thing.keep()
-    assert leased == (await call(**asked), await outcome(api.tenant.use(thing)))
-    assert leased[0] == "PERMISSION_DENIED"
+    assert await answer("tenant", name) == await answer("tenant", "untracked")
+    assert await answer("admin", name) == ("", True, "")
+    async with api.tenant.use(f"s3://media/theirs/{name}") as thing:
+        await thing.keep()
 
 
 async def test_object_outside_the_cleanups_is_left_with_a_warning(api, caplog):

@@ -9,6 +9,8 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.errors import exit_code
 from garbagetruck.client import connect
 from garbagetruck.client.errors import (
     DeadlineExceeded,
@@ -136,7 +138,8 @@ async def test_read_at_a_restarting_node_is_unavailable(node, clock, first):
     async with truck_of([node], clock) as truck:
         with pytest.raises(Unavailable) as caught:
             await truck.get_lease("lease-1", timeout=0.5)
-    assert type(caught.value) is Unavailable
+    assert isinstance(caught.value, DeadlineExceeded), "a program for 0.5 catches that"
+    assert exit_code(caught.value) is Exit.UNREACHABLE
 
 
 async def test_unapplied_call_raises_unavailable(node: Node, clock: FakeClock) -> None:

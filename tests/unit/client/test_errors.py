@@ -87,7 +87,16 @@ def test_error_categories_are_disjoint() -> None:
         assert sum(kinds) == 1 or kind is errors.ServerFault
 
 
-@pytest.mark.parametrize("kind", [garbagetruck.Unavailable, garbagetruck.DeadlineExceeded, garbagetruck.LeaseLost])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        garbagetruck.Unavailable,
+        garbagetruck.DeadlineExceeded,
+        garbagetruck.LeaseLost,
+        errors.LeasedByOtherTenant,
+        errors.Unanswered,
+    ],
+)
 def test_error_survives_pickling(kind):
     copy = pickle.loads(pickle.dumps(kind("no leader", reason="NO_LEADER")))
     assert (type(copy), copy.message, copy.reason, copy.metadata) == (kind, "no leader", "NO_LEADER", {})
