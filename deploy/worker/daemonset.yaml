@@ -22,7 +22,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: worker
-          image: registry.example.com/garbagetruck:0.6.0
+          image: registry.example.com/garbagetruck:0.7.0
           args: [worker, scratch, --root=/var/scratch]
           env:
             - name: GARBAGETRUCK_ENDPOINTS
