@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby
 from operator import attrgetter
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from garbagetruck.base.durations import format_remaining
@@ -20,7 +21,7 @@ from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP, Wait
-from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine import reused_roots, sentences
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of
@@ -158,6 +159,8 @@ def held_back(
         yield Notice(
             Wait.HANDLER_DISABLED, text, _list_of(handler), advice and f"garbagetruck {advice}", handler=handler
         )
+    if machine.reused_roots():
+        yield Notice(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; the rest waits for an operator", f"{LIST} -A")
     for handler, number in absent_workers:
         text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
         yield Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler)
@@ -203,6 +206,16 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
         advice = f"{SET_KEEPS} {2 * mib_max}"
         text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`"
         yield Critical(text) if facts.forgotten else text, advice
+
+
+def reused_root_warning(progress_file: str) -> str:
+    """Tell the operator that the cluster was founded again on an old root, and what the choices are."""
+    return (
+        f"this cluster was founded on the root {PurePosixPath(progress_file).parent}, which an earlier cluster with the"
+        " same id has cleaned. The old keeps are lost, so only new temporary things are deleted, and all other cleanups"
+        " wait. If you need those keeps, restore the earlier cluster (`garbagetruck docs disaster-recovery`); otherwise"
+        f" remove {progress_file}"
+    )
 
 
 def alarms(heard: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:

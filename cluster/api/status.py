@@ -59,6 +59,7 @@ def cluster_status(
     add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
     warnings.extend(notices.expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     warnings.extend(handler_warnings(heard.values()))
+    warnings.extend(map(notices.reused_root_warning, view.machine.reused_roots()))
     warnings.extend(report.second_names())
     warnings.extend(removal_warnings(heard.values()))
     warnings.extend(keeps)

@@ -11,6 +11,8 @@ Invariants:
 - A root is read even if its handler cannot start, as when another root is missing. It is then written only if it
   is recorded, or is this incarnation's already.
 - A root has one writer. Another incarnation takes it over only once that has stopped.
+- A file from before this cluster's founding is no conflict, but makes its root *reused* (`machine/reused_roots.py`).
+  The log records that before any cleanup begins. The root stays reused until an operator removes the file.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
 """
@@ -28,12 +30,14 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.registry import LOOK_S_MAX, HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.handlers.blocking import RunBlocking
+from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import SCHEME
 from garbagetruck.cluster.handlers.file.progress import Progress, ProgressFile
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Conflict, RootConflict, StoreRecord
-from garbagetruck.cluster.machine.operations import NoteRootConflict
+from garbagetruck.cluster.machine.operations import NoteReusedRoot, NoteRootConflict
+from garbagetruck.cluster.notices import reused_root_warning
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership
 
@@ -110,6 +114,8 @@ class RootWatch:
         self._first_index = 0
         """Of this node's leadership. No earlier leader of this log has applied that entry."""
         self._are_roots_judged = False
+        self._warned_of: list[str] = []
+        """The progress files of the reused roots that this node has logged."""
         self._wake = asyncio.Event()
 
     def started_leading(self, epoch: int) -> None:
@@ -144,6 +150,8 @@ class RootWatch:
                 for _, root in roots:
                     if self.leadership.leading and (root.look is None or root.look.done()):
                         root.look, root.look_began_s = looks.create_task(self._look(root)), self._now_s()
+                self._warn_of_reuse()
+                await self._forget_dropped_roots([each for _, each in roots])
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await self._wake.wait()
@@ -228,29 +236,45 @@ class RootWatch:
             if conflict != machine.root_conflict(root.key):
                 await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
             self._unlogged[root.key] = None
+        is_reused = await self._note_reuse(root, found)
         may_take_over = root.is_identified and (found is None or quiet_s >= STOPPED_AFTER_S)
-        if conflict or not (may_take_over or (found and self._is_own(found))):
+        if conflict or not (may_take_over or (found and self._is_own(found) and not self._is_earlier(found))):
             return False
         if self._still_leads(first_index):
-            await self._write(root)
+            await self._write(root, found, is_reused=is_reused)
         return self._still_leads(first_index)
 
-    async def _write(self, root: _Root) -> None:
-        """A failure stops no cleanup, because a full disk has to be cleaned."""
+    async def _write(self, root: _Root, found: Progress | None, *, is_reused: bool) -> None:
+        """Replace `found` with this leader's progress. A failure stops no cleanup: a full disk has to be cleaned."""
         machine = self.machine
-        reached = self.applied_index(), machine.clock_ms, machine.time_of_day(machine.clock_ms)
-        own = Progress(machine.incarnation, machine.incarnation_id, *reached, self._writer, self.wall_ms())
+        own = Progress(
+            incarnation=machine.incarnation,
+            incarnation_id=machine.incarnation_id,
+            index=self.applied_index(),
+            clock_ms=machine.clock_ms,
+            time_of_day_ms=machine.time_of_day(machine.clock_ms),
+            writer=self._writer,
+            written_ms=self.wall_ms(),
+            founded_ms=machine.founded_unix_ms,
+            is_reused=is_reused,
+        )
         try:
-            await self.run_blocking(partial(root.file.write, own))
-        except OSError as error:
+            if found is not None and self._is_earlier(found):
+                await self.run_blocking(partial(root.file.take_over, found, own))
+            else:
+                await self.run_blocking(partial(root.file.write, own))
+        except (OSError, FenceBusyError) as error:
             if root.is_written:
+                why = error.strerror if isinstance(error, OSError) else str(error)
                 risk = "a start from an older disk image, or a second incarnation, may go unnoticed"
-                _log.warning("root_progress_not_written", file=str(root.file.path), error=error.strerror, risk=risk)
+                _log.warning("root_progress_not_written", file=str(root.file.path), error=why, risk=risk)
             root.is_written = False
         else:
             root.is_written = True
 
     def _judge(self, root: _Root, found: Progress, before: Progress | None, quiet_s: float) -> RootConflict | None:
+        if self._has_only_earlier_progress(root):
+            return None  # this also ends a conflict from the moments before the log had the time of the founding
         if known := self._conflict(root.key):
             # Taking over from a rival is safe only while all that it may have leased or kept is still in doubt.
             is_harmless = self.machine.doubts_everything and not self.machine.cleanups_paused
@@ -268,7 +292,8 @@ class RootWatch:
         """The index alone would not tell, if the log has grown while the root was not mounted."""
         index_max = self.applied_index() if found.writer == self._writer else self._first_index - 1
         times_ms = {found.time_of_day_ms, self.machine.time_of_day(found.clock_ms)} - {0}
-        return found.index <= index_max and len(times_ms) <= 1
+        is_same_founding = found.founded_ms in (0, self.machine.founded_unix_ms)
+        return is_same_founding and found.index <= index_max and len(times_ms) <= 1
 
     def _is_own(self, found: Progress) -> bool:
         """Whether it is of this incarnation. The first one gets its id only with a storage."""
@@ -280,3 +305,48 @@ class RootWatch:
 
     def _now_s(self) -> float:
         return self.boottime_ns() / NS_PER_S
+
+    # -- reused roots -----------------------------------------------------------------------------------------
+
+    def _is_earlier(self, found: Progress) -> bool:
+        """Whether an earlier cluster wrote this. Our own first writes are older than the recorded founding, too."""
+        is_from_this_log = self._is_own(found) and self._is_in_log(found)
+        return found.predates(self.machine.founded_unix_ms) and not is_from_this_log
+
+    def _has_only_earlier_progress(self, root: _Root) -> bool:
+        """Whether the root and each copy of it have either an earlier cluster's progress file, or none."""
+        copies = {root, *(each for _, each in self._configured() if each.key == root.key)}
+        return all(each.lacks_file or (each.found and self._is_earlier(each.found)) for each in copies)
+
+    async def _note_reuse(self, root: _Root, found: Progress | None) -> bool:
+        """Return whether the root is reused, after recording a change of that in the log."""
+        file = str(root.file.path)
+        was_reused = file in self.machine.reused_roots()
+        if found is None:
+            may_be_unmounted = not root.file.root_id
+            is_reused = was_reused and may_be_unmounted
+        else:
+            is_marked = found.is_reused and self._is_own(found) and self._is_in_log(found)
+            is_reused = was_reused or is_marked or self._is_earlier(found)
+        if is_reused != was_reused:
+            await self.queue.submit((NoteReusedRoot(file, is_reused),), timeout_s=PROPOSAL_TIMEOUT_S)
+        return is_reused
+
+    async def _forget_dropped_roots(self, roots: list[_Root]) -> None:
+        """End the wait for reused roots that have left the configuration, as no removal of a file could end it.
+
+        All roots must have been read, because one that is missing may be a reused root under a new path.
+        """
+        dropped = set(self.machine.reused_roots()) - {str(each.file.path) for each in roots}
+        are_all_read = all(each.file.root_id and each.clear_until_s > self._now_s() for each in roots)
+        if dropped and are_all_read and self.leadership.leading:
+            endings = [NoteReusedRoot(file, is_reused=False) for file in sorted(dropped)]
+            with contextlib.suppress(OperatingError):  # the next round tries again
+                await self.queue.submit(endings, timeout_s=PROPOSAL_TIMEOUT_S)
+
+    def _warn_of_reuse(self) -> None:
+        files = self.machine.reused_roots()
+        for file in files:
+            if file not in self._warned_of:
+                _log.warning("root_reused", warning=reused_root_warning(file))
+        self._warned_of = files

@@ -43,6 +43,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
         10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
         11: "waits for silent holders, and for things that are locked, still written, or in doubt after a restore",
+        12: "clusters that are founded again on their old roots",
     }
 )
 """What a level added, for people."""
@@ -247,6 +248,9 @@ class Features:
 
     The keep of its new name brings labels for the history.
     """
+
+    reused_roots = Since(12)
+    """The state records when the cluster was founded, and which roots an earlier one had: see `reused_roots`."""
 
 
 @lru_cache(maxsize=16)

@@ -143,6 +143,7 @@ FORMS = (
     Form(72, 4, op.SetFleetBrake, "given"),
     Form(73, 9, op.RecordStores, "rows"),
     Form(133, 11, op.NoteRootConflict, "conflict"),
+    Form(140, 12, op.NoteReusedRoot, "is_reused"),
     Form(50, 1, op.SetNamespace, "given"),
     Form(83, 7, op.SetNamespace, "brake_wait_ms_max"),
     Form(130, 11, op.SetNamespace, "silence_wait_ms"),

@@ -1164,6 +1164,20 @@ class RootConflict(Record, frozen=True):
     """The one that the root names."""
 
 
+class ReusedRoot(Record, frozen=True):
+    """A root that an earlier cluster with the same id has cleaned: see `reused_roots`. Feature level 12."""
+
+    progress_file: str
+    """The path of the file that an operator removes to let all cleanups go on."""
+
+
+class FoundingTime(Record, frozen=True):
+    """The first time of day in a cluster's log. No temporary name was drawn before it. Feature level 12."""
+
+    incarnation: int
+    unix_ms: int
+
+
 class AwaitedHold(Record, frozen=True):
     """The hold that a name gets when it is given a cleanup: see `lockouts`. Feature level 10."""
 

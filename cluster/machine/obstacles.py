@@ -3,7 +3,7 @@
 A claim is refused for the first of these:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. It has a hold.
-3. A pause, a brake, a quarantine or a doubt stops it, or a brake may be about to: see `_stops_in`.
+3. A pause, a brake, a quarantine, a doubt or a reused root stops it, or a brake may be about to: see `_stops_in`.
 4. The sweep is behind, at a feature level without a fair sweep.
 5. The circuit breaker of its handler is open.
 
@@ -20,7 +20,17 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine import brakes, doubts, keeps, kinds, overdue, quarantine, resources, sentences
+from garbagetruck.cluster.machine import (
+    brakes,
+    doubts,
+    keeps,
+    kinds,
+    overdue,
+    quarantine,
+    resources,
+    reused_roots,
+    sentences,
+)
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -45,8 +55,10 @@ _RETIMING = "the namespace's new minimum grace is still being applied"
 _UNSWEPT = "many leases are still being expired, which may engage a brake"
 
 
-def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True, with_wait: bool = True) -> list[Wait]:
-    """What stops a whole namespace. The brakes and the wait after a restore hold only some orphans: see `_stops_of`."""
+def _stops_in(
+    state: State, namespace: Namespace, *, with_brakes: bool = True, with_wait: bool = True, with_reuse: bool = True
+) -> list[Wait]:
+    """What stops a whole namespace. The stops that can be left out hold only some orphans: see `stops_of`."""
     stops = []
     if state.cleanups_paused or namespace.paused:
         stops.append(Wait.PAUSED)
@@ -59,6 +71,8 @@ def _stops_in(state: State, namespace: Namespace, *, with_brakes: bool = True, w
     may_brake = with_brakes and not stops and state.features.fair_sweep
     if namespace.name in state.retimings.rows or (may_brake and brakes.may_engage(state, namespace)):
         stops.append(Wait.SWEEP)
+    if state.reused_roots.rows and with_reuse:
+        stops.append(Wait.HANDLER_DISABLED)
     return stops
 
 
@@ -71,7 +85,13 @@ def stops_of(state: State, resource: Resource) -> list[Wait]:
     if not _stops_in(state, namespace := state.namespaces.rows[resource.namespace]):
         return []
     with_wait = quarantine.holds(state, resource) or doubts.covers(state, resource)
-    return _stops_in(state, namespace, with_brakes=brakes.concerns(state, resource), with_wait=with_wait)
+    return _stops_in(
+        state,
+        namespace,
+        with_brakes=brakes.concerns(state, resource),
+        with_wait=with_wait,
+        with_reuse=reused_roots.holds(state, resource),
+    )
 
 
 # -- Claims ------------------------------------------------------------------------------------------------------------
@@ -108,6 +128,8 @@ def _refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
         return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
     if doubts.covers(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT)
+    if reused_roots.holds(state, resource):
+        return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
     if Wait.RESTORED in stops and (left_ms := quarantine.left_ms(state, namespace.name)) is not None:
         why = (
             f"the cluster was restored, and waits {format_remaining(left_ms)} more for holders that it may not know of"
@@ -127,7 +149,7 @@ def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
     queues, namespace = state.ready.queues(name, host), state.namespaces[name]
     if not _stops_in(state, namespace):
         return list(queues)
-    if _stops_in(state, namespace, with_brakes=False, with_wait=False):
+    if _stops_in(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
         return []  # no resource has to be decoded
     return [each for each in queues if next(unstopped(state, name, each, host), None) is not None]
 
@@ -250,6 +272,8 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
         how = "is engaged: too many holders stopped renewing" if state.fleet.engaged else released
         ends_ms = brakes.ends_ms(state, brakes.FLEET) if state.fleet.engaged else state.fleet.cleanups_not_before_ms
         yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", until(ends_ms))
+    if resource.cleanup is not None and reused_roots.holds(state, resource):
+        yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says how to go on", advice=("status",))
     if Wait.SWEEP in stops:
         yield Obstacle(Wait.SWEEP, _RETIMING if namespace.name in state.retimings else _UNSWEPT)
 

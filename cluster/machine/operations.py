@@ -509,6 +509,13 @@ class NoteRootConflict(Entry, frozen=True):
     conflict: RootConflict | None
 
 
+class NoteReusedRoot(Entry, frozen=True):
+    """Record that an earlier cluster with the same id has cleaned a root, or that this no longer matters."""
+
+    progress_file: str
+    is_reused: bool
+
+
 class SetFleetBrake(OnCluster, frozen=True):
     """Make the fleet's brake, or change its settings."""
 
@@ -630,6 +637,7 @@ LeadersOperation = (
     | KeepCleanup
     | OpenBreaker
     | NoteRootConflict
+    | NoteReusedRoot
 )
 """What a leader's node proposes by itself."""
 

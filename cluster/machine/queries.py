@@ -683,6 +683,16 @@ class Queries:
     def root_conflict(self, root_id: str) -> RootConflict | None:
         return self._state.root_conflicts.get(root_id)
 
+    @property
+    def founded_unix_ms(self) -> int:
+        """When this cluster was founded. 0 after a restore, and if that was before feature level 12."""
+        founding = self._state.founding_times.get(self._state.incarnation)
+        return 0 if founding is None else founding.unix_ms
+
+    def reused_roots(self) -> list[str]:
+        """The progress files of the roots that an earlier cluster with the same id has cleaned."""
+        return list(self._state.reused_roots)
+
     def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
         """Whether the resource has no other lease, no hold, no keep, and no holder that may still take it back."""
         is_alone = resource.leases == (lease_id,) and not resource.holds and self.will_be_cleaned(resource)

@@ -64,6 +64,7 @@ from garbagetruck.cluster.machine.model import (
     Event,
     EventType,
     FleetBrake,
+    FoundingTime,
     HandlerAnswer,
     HandlerStores,
     HolderKey,
@@ -86,6 +87,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Restore,
     Retiming,
+    ReusedRoot,
     Revival,
     RootConflict,
     Session,
@@ -376,6 +378,9 @@ class State:
         """The latest of `renewers`, in order of time."""
         self.doubts = Table(digest, 113, Doubt, lambda each: each.namespace)
         self.root_conflicts = Table(digest, 114, RootConflict, _id)
+        self.founding_times = Table(digest, 120, FoundingTime, lambda each: each.incarnation)
+        """At most one row. A cluster that was founded before feature level 12 has none."""
+        self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -858,6 +863,9 @@ def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
 def note_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
     """Record the time of day of the batch that is being applied. `moved`: its stamp advanced the clock."""
     if needs_time_of_day(state, state.clock_ms, unix_ms):
+        is_new_cluster = not state.time_notes and not state.restores.rows
+        if is_new_cluster and state.features.reused_roots:
+            state.founding_times.put(state.incarnation, FoundingTime(state.incarnation, unix_ms))
         _add_time_note(state, TimeNote(state.clock_ms + (not moved), unix_ms + (not moved), state.event_index))
 
 

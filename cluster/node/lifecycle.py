@@ -34,6 +34,7 @@ from garbagetruck.cluster.fatal import CopyServed, EntryNotApplied, EntryTooNew,
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
 from garbagetruck.cluster.node.compose import handler_reloader
+from garbagetruck.cluster.node.founding_check import warn_of_reused_roots
 from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.node.memory import fit_log_into
 from garbagetruck.cluster.node.preflight import check_authorities
@@ -132,6 +133,8 @@ def serve(
                 join_incarnation=settings.cluster.incarnation,
             )
             if init_only:
+                if founds:
+                    warn_of_reused_roots(settings)
                 _log.info("initialized", data_dir=str(folder.path))
                 return EXIT_DONE
             folder.note_reach(loopback_only=all(each.is_loopback for each in settings.client_listeners.values()))

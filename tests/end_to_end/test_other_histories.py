@@ -7,9 +7,7 @@ import shutil
 import signal
 import sys
 import time
-from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +16,8 @@ from garbagetruck.cluster.cleanup.registry import LOOK_S_MAX
 from garbagetruck.cluster.cleanup.root_watch import LOOK_EVERY_S
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import LocalCluster, lay_out_one_node, ready_node
+from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.lone import Lone
 from tests.cluster_fixtures.pages import Reader, blocks
 from tests.cluster_fixtures.ports import free_base_port
 from tests.programs import program
@@ -108,61 +107,6 @@ if "garbagetruck.cluster.node" in sys.orig_argv:
 
     ProgressFile.read = read
 """
-
-
-class Lone:
-    """A cluster of one node, whose handler `shared` has a root outside its folder."""
-
-    def __init__(self, folder, more_handlers=""):
-        self.root, handlers = folder.with_name("root"), folder.with_suffix(".toml")
-        self.root.mkdir(exist_ok=True)
-        handlers.write_text(f'[handlers.shared]\nkind = "file"\nroots = ["{self.root}"]\n{more_handlers}')
-        self.plan = lay_out_one_node(folder, handlers)
-        self.line = Line(SimpleNamespace(endpoints=str(self.plan.api)))
-        self.file = ProgressFile(str(self.root), "", "tests").path
-
-    @contextmanager
-    def running(self, *flags):
-        command = [sys.executable, "-m", "garbagetruck.cluster.node", "--config", str(self.plan.config), *flags]
-        with ready_node(command, self.plan.log):
-            yield
-
-    def restore(self, source):
-        self.line(f"snapshot restore --config {self.plan.config} --from {source} --yes")
-
-    def let_go(self):
-        self.line("cleanup resume -A --yes")
-        self.line("cleanup resume --end-wait --yes")
-
-    def lease(self, name):
-        (self.root / name).touch()
-        return self.line.name(f"lease acquire {name} --ttl 1h --cleanup shared:path={name}")
-
-    def cleans(self, name):
-        self.line("lease release", self.lease(name))
-        until(lambda: not (self.root / name).exists())
-
-    def holds_back(self, name, words):
-        until(lambda: self.line.json("cleanup get", name)["blocked_by"] == "handler_disabled")
-        status, _ = self.line("status", exits=1)
-        assert (words in status, "handler accept" in status) == (True, False)
-        assert (self.root / name).exists()
-
-    def why_disabled(self, handler):
-        with garbagetruck.connect_sync(str(self.plan.api), timeout=30) as truck:
-            return next(each.disabled_because for each in truck.handlers() if each.name == handler)
-
-    def stays_stopped(self):
-        """For several looks at each root."""
-        watched_until_s = time.monotonic() + 4 * LOOK_EVERY_S
-        until(lambda: not self.why_disabled("worker") or time.monotonic() > watched_until_s)
-        assert "is ahead" in self.why_disabled("worker")
-
-    def progress(self):
-        return json.loads(self.file.read_text())
-
-    def applied(self):
-        return self.line.json("status", exits=None)["nodes"][0]["applied_index"]
 
 
 def lose_a_keep(node, image, *, using=None):

@@ -174,6 +174,10 @@ class FenceTable:
             if os.pwrite(self._descriptor, _BUCKET.pack(*self._bucket), self._offset) != _BUCKET.size:
                 raise OSError(errno.ENOSPC, "the fence's table could not be written in full")
 
+    def clear(self) -> None:
+        """Forget all tokens, because they belong to an earlier cluster with the same id."""
+        os.pwrite(self._descriptor, bytes(_FILE_BYTES - _TABLE_AT), _TABLE_AT)
+
 
 class Fence:
     """One root's lock and table, for one cluster. Used from any thread; made without touching the disk.

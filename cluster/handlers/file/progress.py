@@ -19,6 +19,7 @@ from garbagetruck.base.hosts import store_mark
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root, open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
+from garbagetruck.cluster.handlers.file.fence import Fence
 from garbagetruck.cluster.handlers.file.roots import read_id
 from garbagetruck.cluster.handlers.file.walk import RootChangedError, closing
 
@@ -40,7 +41,18 @@ class Progress(msgspec.Struct, frozen=True):
     writer: str
     """A process."""
     written_ms: int
-    """It differs with each write. Nobody compares it with a clock."""
+    """The writer's time of day, so it differs with each write."""
+    founded_ms: int = 0
+    """When the writer's cluster was founded, which also tells two foundings apart. 0: its state does not say."""
+    is_reused: bool = False
+    """The writer's cluster has taken this file over from an earlier cluster with the same id."""
+
+    def predates(self, founded_ms: int) -> bool:
+        """Whether another cluster wrote this before the founding at `founded_ms`.
+
+        The time alone would prove nothing, because a cluster's clock can be set back to before its own founding.
+        """
+        return self.founded_ms != founded_ms and self.written_ms < founded_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +89,23 @@ class ProgressFile:
             try:
                 with closing(open_plain(path, os.O_WRONLY, (0,) if is_root() else ())) as file:
                     os.write(file, line)
-            except (FileNotFoundError, PermissionError):
-                if self.root_id:
+            except (FileNotFoundError, PermissionError) as error:
+                # Removing the file of a reused root is an operator's decision, which this write must not undo.
+                was_removed = progress.is_reused and isinstance(error, FileNotFoundError)
+                if self.root_id and not was_removed:
                     store_mark(path, line.decode(), replace=True)
+
+    def take_over(self, earlier: Progress, own: Progress) -> None:
+        """Replace an earlier cluster's progress, and drop its fencing tokens, which would overtake every new claim.
+
+        The root's lock and the second read keep a deposed leader from dropping its successor's tokens. Raises `OSError`
+        and `FenceBusyError`.
+        """
+        fence = Fence(os.path.realpath(self.root), self.cluster_id)
+        with contextlib.closing(fence), fence as tokens:
+            if self.read() == earlier:
+                self.write(own)
+                tokens.clear()
 
     @contextlib.contextmanager
     def _pinned(self) -> Iterator[Path]:

@@ -40,6 +40,7 @@ from garbagetruck.cluster.machine.operations import (
     NameIncarnation,
     NoteDigest,
     NoteRefusal,
+    NoteReusedRoot,
     NoteRootConflict,
     NoteStreamClosed,
     OpenBreaker,
@@ -139,6 +140,7 @@ WEIGHTS = {
     "close_breaker": 1,
     "record_stores": 1,
     "note_root_conflict": 1,
+    "note_reused_root": 1,
     "set_fleet_brake": 1,
 }
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
@@ -456,6 +458,9 @@ class Walker:
 
     def note_root_conflict(self) -> Operation:
         return NoteRootConflict("a", self.rng.choice((None, *(RootConflict("a", each, 1) for each in Conflict))))
+
+    def note_reused_root(self) -> Operation:
+        return NoteReusedRoot("/a/progress", is_reused=self.rng.random() < 0.1)
 
     def set_fleet_brake(self) -> Operation:
         settings = FleetSettings(enabled=self.rng.random() < 0.8, holders_min=2, share=0.3)

@@ -1,0 +1,150 @@
+"""A cluster that is founded again on its old root cleans its own temporary files, and nothing else (I4, I14)."""
+
+import json
+import shutil
+import subprocess
+from contextlib import closing
+
+import pytest
+
+import garbagetruck
+from garbagetruck.cluster.handlers.file.fence import BUCKETS, ENTRIES_PER_BUCKET, Fence
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from tests.cluster_fixtures.command_line import GARBAGETRUCK
+from tests.cluster_fixtures.lone import Lone
+from tests.cluster_fixtures.releases import code_of
+from tests.support.sizes import long_except
+from tests.support.waiting import until
+
+LOST = "keeps are lost"
+
+
+def keep_a_report_and_lose_the_disk(node):
+    with node.running("--bootstrap"):
+        node.line("lease release --keep-resource", node.lease("report"))
+        until_progress_is_written(node)
+    shutil.rmtree(node.plan.data_dir)
+    (node.plan.config.parent / "files" / node.file.name).unlink(missing_ok=True)  # only one root shall be old
+
+
+@pytest.fixture
+def node(tmp_path):
+    """Its root has a report that an earlier cluster has kept."""
+    node = Lone(tmp_path / "node")
+    keep_a_report_and_lose_the_disk(node)
+    return node
+
+
+def until_progress_is_written(node):
+    index = node.applied()
+    until(lambda: node.file.exists() and node.progress()["index"] >= index)
+
+
+def connect(node):
+    return garbagetruck.connect_sync(str(node.plan.api), timeout=30)
+
+
+def cleans_a_temporary_file(node):
+    with connect(node) as truck:
+        until(lambda: truck.status().feature_level == LEVEL_NEWEST)
+        with truck.temp_file(node.root) as file:
+            pass
+    until(lambda: not file.path.exists())
+
+
+def assert_report_waits(node):
+    cleans_a_temporary_file(node)  # it has fallen due later than the report
+    assert node.line.json("cleanup get report")["blocked_by"] == "handler_disabled"
+    assert (node.root / "report").exists()
+
+
+def fill_the_fence(node):
+    """Leave high tokens in every bucket, as a cluster does that has cleaned for months."""
+    with closing(Fence(str(node.root), "tests")) as fence, fence as tokens:
+        for number in range(3 * BUCKETS * ENTRIES_PER_BUCKET):
+            tokens.admit(f"file:/{number}", 2**41 + number)
+
+
+@pytest.mark.parametrize("earlier", long_except(["today", "5cb3d20d", "restored"], "today"))
+def test_i14_only_its_own_temporary_files_go_until_the_operator_decides(tmp_path, monkeypatch, earlier):
+    node = Lone(tmp_path / "node")
+    with monkeypatch.context() as patch:
+        if earlier == "5cb3d20d":
+            (tmp_path / earlier).mkdir()
+            patch.setenv("PYTHONPATH", str(code_of(earlier, tmp_path / earlier)))
+            patch.setenv("PYTHONSAFEPATH", "1")
+        keep_a_report_and_lose_the_disk(node)
+    assert ("founded_ms" in node.progress()) == (earlier != "5cb3d20d")
+    if earlier == "restored":
+        node.file.write_text(json.dumps(node.progress() | {"incarnation": 2, "founded_ms": 0}))
+    fill_the_fence(node)
+
+    with node.running("--bootstrap"):
+        node.line("lease release", node.lease("report"))
+        assert_report_waits(node)
+        assert LOST in node.plan.log.read_text()
+        assert LOST in " ".join(node.line("resource explain report")[0].split())
+        assert f"remove {node.file}" in node.line("status --strict", exits=1)[1]
+
+        node.file.unlink()
+        until(lambda: not (node.root / "report").exists())
+        node.line("status --strict")
+
+
+@pytest.mark.long
+def test_preparing_the_folder_tells_of_the_old_root(node):
+    command = [*GARBAGETRUCK, "serve", "--bootstrap", "--init-only", "--config", node.plan.config]
+    assert f"remove {node.file}" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
+
+
+@pytest.mark.long
+def test_i14_wait_outlasts_a_restart_and_follows_the_root(node, tmp_path):
+    handlers = tmp_path / "node/copy-of-node.toml"
+    with node.running("--bootstrap"):
+        node.line("lease release", node.lease("report"))
+        assert_report_waits(node)
+    with node.running():
+        assert_report_waits(node)
+
+    configured = handlers.read_text()
+    handlers.write_text("")
+    with node.running(), connect(node) as truck:
+        until(lambda: LOST not in str(truck.status().warnings))
+    handlers.write_text(configured)
+    with node.running():
+        assert_report_waits(node)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("was_clock_set_back", [False, True])
+def test_i14_older_image_of_the_new_cluster_deletes_nothing(node, tmp_path, was_clock_set_back):
+    with node.running("--bootstrap"), connect(node) as truck:
+        cleans_a_temporary_file(node)
+        with truck.temp_file(node.root) as file:
+            ticket = file.hand_over("1h")
+    shutil.copytree(node.plan.data_dir, tmp_path / "image")
+    with node.running(), connect(node) as truck:
+        with truck.use(ticket) as received:
+            received.keep()
+        until_progress_is_written(node)
+    shutil.rmtree(node.plan.data_dir)
+    (tmp_path / "image").rename(node.plan.data_dir)
+    (tmp_path / "node/files" / node.file.name).unlink()
+    if was_clock_set_back:
+        node.file.write_text(json.dumps(node.progress() | {"written_ms": 1}))
+
+    with node.running(), connect(node) as truck:
+        with truck.take_over(ticket):
+            pass
+        node.holds_back(str(file.path), "is ahead of this cluster")
+
+
+@pytest.mark.long
+def test_i14_progress_from_after_the_founding_stops_everything(node):
+    written = node.progress() | {"written_ms": 2**50}
+    node.file.write_text(json.dumps(written))
+    with node.running("--bootstrap"), connect(node) as truck:
+        with truck.temp_file(node.root) as file:
+            pass
+        node.holds_back(str(file.path), "is ahead of this cluster")
+    assert node.progress() == written
