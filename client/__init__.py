@@ -5,6 +5,7 @@ Users may rely on the names that this module exports.
 
 from garbagetruck.base.hosts import HostError, host_id
 from garbagetruck.base.quorum import Quorum
+from garbagetruck.base.reasons import WarningDetail
 from garbagetruck.base.space import Space
 from garbagetruck.client.calls.snapshots import Snapshot, SnapshotCheck
 from garbagetruck.client.calls.targets import Inspection, Standing, TargetStanding
@@ -197,6 +198,7 @@ __all__ = [
     "Unavailable",
     "Usage",
     "Verdict",
+    "WarningDetail",
     "Worker",
     "World",
     "connect",

@@ -117,6 +117,10 @@ class NodeStatus:
     """On the leader: cluster time as a share of real time, lately. 1 until that is measured."""
     failures: tuple[tuple[str, str], ...] = ()
     """From its latest check: (what this node or a peer has failed to do, and that peer, if there is one)."""
+    disabled_reasons: tuple[tuple[str, str], ...] = ()
+    """(handler, `WarningReason`) for each of `disabled_handlers`. Empty before version 0.7, like the next."""
+    handlers_reason: str = ""
+    """The `WarningReason` of `handlers_problem`."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from garbagetruck.base.quorum import Quorum
+from garbagetruck.base.reasons import WarningDetail
 from garbagetruck.base.space import Space
 from garbagetruck.client.records import CleanupOutcome
 
@@ -373,6 +374,8 @@ class ClusterStatus:
     """None from a node before version 0.4."""
     critical_warnings: tuple[str, ...] = ()
     """Those of `warnings` on which somebody must act tonight."""
+    warning_details: tuple[WarningDetail, ...] = ()
+    """The node and the typed reason of each of `warnings`. Empty from a node before version 0.7."""
 
 
 class MemberRole(StrEnum):

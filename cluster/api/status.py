@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX, Quorum, quorum_of
+from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.base.units import MIB
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
@@ -27,12 +28,16 @@ ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
 NOTICES_MAX = 250
 """Each list of notices is cut to this length, so that a status always fits into one message."""
 
+AnyWarning = str | WarningDetail
+"""A plain sentence has the reason "other"."""
+
 
 def cluster_status(
     call: Call, view: ReadView, members: tuple[MemberRecord, ...], heard: dict[str, NodeStatus]
 ) -> cluster_pb2.ClusterStatus:
     where = call.node.gateway.header()
-    warnings = [*notices.alarms(heard.values(), where.leader_id), *status_warnings(members, heard, where.leader_id)]
+    warnings: list[AnyWarning] = [*notices.alarms(heard.values(), where.leader_id)]
+    warnings.extend(status_warnings(members, heard, where.leader_id))
     report = StoreReport(members, heard, where.leader_id)
     disabled = dict(report.warnings())
     warnings.extend(disabled)
@@ -41,6 +46,7 @@ def cluster_status(
     differences = notices.difference(view.machine.open_difference(), heard)
     warnings.extend(differences)
     keeps = dict(notices.keep_warnings(view.machine, view.clock_ms))
+    advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps
     status = cluster_pb2.ClusterStatus(
         cluster_id=where.cluster_id,
         healthy=not warnings,
@@ -49,7 +55,7 @@ def cluster_status(
         clock_ms=view.clock_ms,
         nodes=[node_message(member, heard.get(member.id), call.node.last_heard.get(member.id)) for member in members],
         incarnation=view.machine.incarnation,
-        warning_advice={warning: advice for warning, advice in (disabled | differences | keeps).items() if advice},
+        warning_advice={warning: advice for warning, advice in advised.items() if advice},
         feature_level=view.machine.feature_level,
         quorum=message_of(cluster_pb2.Quorum, _quorum(members, heard, where.leader_id)),
     )
@@ -59,18 +65,32 @@ def cluster_status(
     add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
     warnings.extend(notices.expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     warnings.extend(handler_warnings(heard.values()))
-    warnings.extend(map(notices.reused_root_warning, view.machine.reused_roots()))
+    warnings.extend(_reuse_warnings(view.machine))
     warnings.extend(report.second_names())
     warnings.extend(removal_warnings(heard.values()))
     warnings.extend(keeps)
     warnings.extend(notices.space_warnings(heard.values()))
     warnings.extend(notices.clock_warnings(heard.values()))
     warnings.extend(f"{each.node_id}: {text}" for each in heard.values() for text in each.history_warnings)
-    status.critical_warnings.extend(each for each in warnings if isinstance(each, notices.Critical))
-    status.warnings.extend(sorted(warnings, key=lambda each: not isinstance(each, notices.Critical)))
+    _add_warnings(status, warnings)
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
     return status
+
+
+def _add_warnings(status: cluster_pb2.ClusterStatus, warnings: Sequence[AnyWarning]) -> None:
+    """Add the warnings and their details, the critical ones first."""
+    details = [WarningDetail("", WarningReason.OTHER, each) if isinstance(each, str) else each for each in warnings]
+    for each in sorted(details, key=lambda each: not isinstance(each.warning, notices.Critical)):
+        status.warnings.append(each.warning)
+        status.warning_details.append(message_of(cluster_pb2.WarningDetail, each))
+        if isinstance(each.warning, notices.Critical):
+            status.critical_warnings.append(each.warning)
+
+
+def _reuse_warnings(machine: Machine) -> Iterator[WarningDetail]:
+    for progress_file in machine.reused_roots():
+        yield WarningDetail("", WarningReason.ROOT_REUSED, notices.reused_root_warning(progress_file))
 
 
 def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
@@ -79,6 +99,7 @@ def _hide_others(status: cluster_pb2.ClusterStatus, grant: Grant) -> None:
     status.warnings[:] = [] if status.healthy else ['the cluster needs attention; only a grant on "*" can see why']
     status.critical_warnings[:] = status.warnings if status.critical_warnings else []
     status.warning_advice.clear()
+    del status.warning_details[:]
     for names in cleanup.braked, cleanup.paused_namespaces:
         names[:] = list(filter(grant.enters, names))
     del cleanup.breakers[:], cleanup.unknown_handlers[:]
@@ -152,14 +173,15 @@ def access_message(facts: AccessFacts) -> access_pb2.AccessStatus:
     return message
 
 
-def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
+def access_warnings(heard: Iterable[NodeStatus]) -> Iterator[AnyWarning]:
     facts = {status.node_id: status.access for status in heard if status.access is not None}
     for node_id, each in facts.items():
         if each.grants_problem:
             effect = "keeps its last good grants" if each.grants_digest else "has no grants"
-            yield f"{node_id} {effect}: {each.grants_problem}"
+            yield WarningDetail(node_id, WarningReason.GRANTS_NOT_TAKEN, f"{node_id} {effect}: {each.grants_problem}")
         if each.tls_problem:
-            yield f"{node_id} keeps the API's TLS files that it read last: {each.tls_problem}"
+            warning = f"{node_id} keeps the API's TLS files that it read last: {each.tls_problem}"
+            yield WarningDetail(node_id, WarningReason.TLS_NOT_TAKEN, warning)
     digests = {node_id: each.grants_digest for node_id, each in facts.items() if each.grants_digest}
     if len(set(digests.values())) > 1:
         told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))
@@ -178,9 +200,15 @@ def digest_bytes(digest: int) -> bytes:
     return digest.to_bytes(8, "big")
 
 
-def status_warnings(members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str) -> list[str]:
+def status_warnings(
+    members: Sequence[MemberRecord], heard: Mapping[str, NodeStatus], leader_id: str
+) -> list[AnyWarning]:
     """One sentence for each problem of the nodes, apart from `notices.alarms`."""
-    found = [f"{member.id} ({member.api}) does not answer" for member in members if member.id not in heard]
+    found: list[AnyWarning] = [
+        WarningDetail(member.id, WarningReason.NODE_UNREACHABLE, f"{member.id} ({member.api}) does not answer")
+        for member in members
+        if member.id not in heard
+    ]
     committed = max((status.commit_index for status in heard.values()), default=0)
     for status in heard.values():
         behind = committed - status.applied_index
@@ -229,9 +257,12 @@ def levels(members: Sequence[MemberRecord], level: int) -> list[str]:
     return found
 
 
-def handler_warnings(heard: Collection[NodeStatus]) -> Iterator[str]:
+def handler_warnings(heard: Collection[NodeStatus]) -> Iterator[AnyWarning]:
     """Changes of the handlers that some node has refused, or has not seen."""
-    yield from (f"{each.node_id}: {each.handlers_problem}" for each in heard if each.handlers_problem)
+    for each in heard:
+        if each.handlers_problem:
+            reason = each.handlers_reason or WarningReason.HANDLERS_NOT_TAKEN
+            yield WarningDetail(each.node_id, reason, f"{each.node_id}: {each.handlers_problem}")
     digests = {each.node_id: each.handlers_digest for each in heard if each.handlers_digest}
     if len(set(digests.values())) > 1:
         told = ", ".join(f"{node_id} has {digest}" for node_id, digest in sorted(digests.items()))

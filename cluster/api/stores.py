@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
-from garbagetruck.base.roots import LOCK_HELD
+from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
@@ -22,26 +22,29 @@ class StoreReport:
         self._voters = {each: dict(heard[each].stores) for each in voters if each in heard}
         self._has_majority = 2 * len(self._voters) > len(voters)
 
-    def warnings(self) -> Iterator[tuple[str, str]]:
+    def warnings(self) -> Iterator[tuple[WarningDetail, str]]:
         """One for each handler that is disabled on a node, with the command that it advises, if any."""
         for node in self._heard.values():
-            for handler, reason in node.disabled_handlers:
+            for handler, why in node.disabled_handlers:
+                reason = dict(node.disabled_reasons).get(handler, WarningReason.HANDLER_DISABLED)
                 advice = self.advice(handler) if node is self._leader or self._has_moved(handler) else ""
                 if self._has_moved(handler):
+                    reason = WarningReason.STORE_CHANGED
                     then = f"put that back, or, if its things have moved there, run `garbagetruck {advice}`"
                 elif advice:
                     then = f"meanwhile let another node clean, with `garbagetruck {advice}`"
                 else:
                     waits = "its cleanups wait" if node is self._leader else "its cleanups would wait if that node led"
                     then = f"{waits}, and it is tried again by itself"
-                yield f"the handler {handler!r} is disabled on {node.node_id}: {reason}; {then}", advice
+                warning = f"the handler {handler!r} is disabled on {node.node_id}: {why}; {then}"
+                yield WarningDetail(node.node_id, reason, warning), advice
 
     def advice(self, handler: str) -> str:
         """The command after which the cleanups go on that the leader leaves waiting; "" if there is none."""
         if self._has_moved(handler):
             return shlex.join(["handler", "accept", *filter(self._has_moved, next(iter(self._voters.values())))])
         disabled = {voter: dict(self._heard[voter].disabled_handlers) for voter in self._voters}
-        if any(each.get(handler, "").startswith(LOCK_HELD) for each in disabled.values()):
+        if any((handler, WarningReason.ROOT_LOCKED) in self._heard[voter].disabled_reasons for voter in self._voters):
             return ""
         able = [
             voter for voter, sights in self._voters.items() if sights.get(handler) and handler not in disabled[voter]

@@ -26,6 +26,7 @@ from typing import Any
 import structlog
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.reasons import WarningReason, reason_of, with_reason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.store_description import describe, digest_of
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
@@ -186,6 +187,7 @@ class HandlerRegistry:
         """Equal on nodes of one version whose handlers have the same names and places."""
         self.problem = ""
         """Why the latest change of the configuration was not taken. Set by whoever follows it."""
+        self.problem_reason: WarningReason | None = None
 
     @property
     def handlers(self) -> tuple[Registered, ...]:
@@ -203,6 +205,11 @@ class HandlerRegistry:
     def disabled(self) -> Mapping[str, str]:
         """The handlers that clean nothing now, each with the reason. Their cleanups wait, and use up no attempt."""
         return self._disabled
+
+    @property
+    def disabled_reasons(self) -> Mapping[str, WarningReason]:
+        """The typed reason for each of `disabled`."""
+        return {name: reason_of(text) or WarningReason.HANDLER_DISABLED for name, text in self._disabled.items()}
 
     def serves(self, name: str) -> bool:
         """Whether a cleanup of this handler may begin. One with new stores waits until other voters see them, too."""
@@ -489,7 +496,8 @@ class HandlerRegistry:
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
-            raise HandlerSettingsError(name, "", f"it cannot serve: {reason}", "correct that; it is tried again")
+            problem = with_reason(f"it cannot serve: {reason}", reason_of(reason))
+            raise HandlerSettingsError(name, "", problem, "correct that; it is tried again")
 
     def _exchange(self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]) -> None:
         before = self._handlers
@@ -535,10 +543,11 @@ async def _failure_of(work: Awaitable[None], too_long: str) -> str:
     try:
         await work
     except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to serve
-        reason = str(error) or (too_long if isinstance(error, TimeoutError) else repr(error))
+        text = str(error) or (too_long if isinstance(error, TimeoutError) else repr(error))
+        reason = with_reason(text[:ERROR_CHARACTERS_MAX], reason_of(error))
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError  # the handler has swallowed it
-    return reason[:ERROR_CHARACTERS_MAX]
+    return reason
 
 
 def build_registry(

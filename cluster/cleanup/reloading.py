@@ -24,6 +24,7 @@ from msgspec import structs
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.following import FilesVersion, version_of
+from garbagetruck.base.reasons import WarningReason, reason_of
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import LoadedSettings
@@ -108,7 +109,7 @@ class HandlerReloader:
             errors += [await self._take(partial(self._read_secrets, each), look, found, only=each) for each in names]
         failed = [each for each in errors if each is not None]
         if not any(isinstance(each, _ChangedMeanwhile) for each in failed):
-            self._report(_problem_of(failed[0]) if failed else "")
+            self._report(failed[0] if failed else None)
         return all(isinstance(each, InUseError) for each in failed)
 
     async def _take(
@@ -151,13 +152,14 @@ class HandlerReloader:
             handlers[name] = replace(handlers[name], options=read_again())
         return handlers
 
-    def _report(self, problem: str) -> None:
-        problem = problem[:ERROR_CHARACTERS_MAX]
+    def _report(self, error: Exception | None) -> None:
+        problem = "" if error is None else _problem_of(error)[:ERROR_CHARACTERS_MAX]
         if problem and problem != self._registry.problem:
             _log.error("handlers_not_taken", reason=problem, effect="the node keeps the handlers that it has")
         elif self._registry.problem and not problem:
             _log.info("handlers_match_the_file")
         self._registry.problem = problem
+        self._registry.problem_reason = None if error is None else _reason_for(error)
 
     def _note_other_settings(self) -> None:
         pairs = zip(self._at_start.shown(), self._latest.shown(), strict=True)
@@ -201,6 +203,14 @@ def _problem_of(error: Exception) -> str:
     if isinstance(error, OperatingError):
         return "no leader confirms which resources name the changed handlers; it is tried again"
     return f"it cannot be read: {type(error).__name__}"
+
+
+def _reason_for(error: Exception) -> WarningReason:
+    if isinstance(error, InUseError):
+        return WarningReason.HANDLER_IN_USE
+    if isinstance(error, HandlerSettingsError) and (reason := reason_of(error.problem)):
+        return reason
+    return WarningReason.HANDLERS_NOT_TAKEN
 
 
 _Change = tuple[Registered, Registered | None, str]

@@ -107,6 +107,7 @@ class NodeStatusBoard(PeerStatus):
             digest=self.machine.digest(),
             unknown_handlers=status.unknown_handlers[:HANDLERS_MAX],
             disabled_handlers=status.disabled_handlers[:HANDLERS_MAX],
+            disabled_reasons=status.disabled_reasons[:HANDLERS_MAX],
         )
 
     @override

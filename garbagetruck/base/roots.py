@@ -16,8 +16,6 @@ TICKET_PREFIX = "gtt_"
 """Lets secret scanners find a leaked ticket."""
 DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
 """What clients put into the name of each new thing."""
-LOCK_HELD = "a node that is stopped or dead holds a lock"
-"""Begins the one problem of a root that every leader would meet, although only the present one has."""
 BUCKET_SCHEME = "s3://"
 ANY_BUCKET = f"{BUCKET_SCHEME}*"
 """The `TemporaryRoot.location` of a handler that serves every bucket."""

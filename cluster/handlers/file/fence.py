@@ -39,7 +39,7 @@ from garbagetruck.base.in_use import UNSUPPORTED
 from garbagetruck.base.nfs import refresh_name, share_kind
 from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
 from garbagetruck.base.privileged import open_plain, pinned
-from garbagetruck.base.roots import LOCK_HELD
+from garbagetruck.base.reasons import WarningReason, with_reason
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChangedError, closing
 
@@ -111,10 +111,11 @@ def require_free(path: str) -> None:
     """Raise `RootChangedError` while a process holds this lock of a root, or of its trash. Blocks."""
     with contextlib.suppress(OSError), closing(open_plain(path, os.O_RDWR)) as file:
         if not try_lock(file, os.fstat(file).st_dev):
-            raise RootChangedError(
-                f"{LOCK_HELD}; continue it, or end it. NFS 3 keeps the lock until a dead machine boots;"
-                f" if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
+            problem = (
+                "a node that is stopped or dead holds a lock; continue it, or end it. NFS 3 keeps the lock until a dead"
+                f" machine boots; if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
             )
+            raise RootChangedError(with_reason(problem, WarningReason.ROOT_LOCKED))
 
 
 class FenceTable:

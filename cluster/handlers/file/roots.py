@@ -28,6 +28,7 @@ from garbagetruck.base.in_use import lacks_locks
 from garbagetruck.base.mounts import MOUNTS, rows
 from garbagetruck.base.nfs import refresh_path, share_kind
 from garbagetruck.base.platforms import O_PATH
+from garbagetruck.base.reasons import WarningReason, with_reason
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -125,7 +126,8 @@ class Markers:
         if digest in self._seen or self._stored(digest) is not None:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _is_empty(real):
-            return f"the root {real} is empty, and no other node has left its marker there. {remedy}"
+            problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
+            return with_reason(problem, WarningReason.ROOT_NOT_MARKED)
         # Only a new root is searched. A worker that comes later finds the marker above its own root.
         below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
         return next((conflict(real, each) for each in below), None)
@@ -359,7 +361,7 @@ def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | N
         return f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; mount it"
     if not os.access(root, os.W_OK | os.X_OK):
         remedy = "mount its disk if that is missing or read-only, and otherwise let this user write to it"
-        return f"the root {root} cannot be written by this user; {remedy}"
+        return with_reason(f"the root {root} cannot be written by this user; {remedy}", WarningReason.ROOT_NOT_WRITABLE)
     return None
 
 

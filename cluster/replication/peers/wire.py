@@ -207,6 +207,8 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     spaces: tuple[Space, ...] = ()
     clock_speed: float = 1.0
     failures: tuple[tuple[str, str], ...] = ()
+    disabled_reasons: tuple[tuple[str, str], ...] = ()
+    handlers_reason: str = ""
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

@@ -845,6 +845,7 @@ class ClusterStatus(_message.Message):
     WARNING_ADVICE_FIELD_NUMBER: _builtins.int
     QUORUM_FIELD_NUMBER: _builtins.int
     CRITICAL_WARNINGS_FIELD_NUMBER: _builtins.int
+    WARNING_DETAILS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id."""
     healthy: _builtins.bool
@@ -899,6 +900,10 @@ class ClusterStatus(_message.Message):
     def critical_warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of `warnings` on which somebody must act tonight. The others have the severity "warning"."""
 
+    @_builtins.property
+    def warning_details(self) -> _containers.RepeatedCompositeFieldContainer[Global___WarningDetail]:
+        """One for each of `warnings`, for programs. Empty before version 0.7, and for a grant on a part of the cluster."""
+
     def __init__(
         self,
         *,
@@ -920,14 +925,48 @@ class ClusterStatus(_message.Message):
         warning_advice: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         quorum: Global___Quorum | None = ...,
         critical_warnings: _abc.Iterable[_builtins.str] | None = ...,
+        warning_details: _abc.Iterable[Global___WarningDetail] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "keeps", b"keeps", "quorum", b"quorum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "critical_warnings", b"critical_warnings", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "cleanup", b"cleanup", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "critical_warnings", b"critical_warnings", "feature_level", b"feature_level", "healthy", b"healthy", "incarnation", b"incarnation", "keeps", b"keeps", "leader_id", b"leader_id", "leases", b"leases", "nodes", b"nodes", "quorum", b"quorum", "resources", b"resources", "sessions", b"sessions", "term", b"term", "warning_advice", b"warning_advice", "warning_details", b"warning_details", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class WarningDetail(_message.Message):
+    """A warning, with what a program needs to act on it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node that has the problem. Empty for the reasons "root_reused" and "other"."""
+    reason: _builtins.str
+    """"node_unreachable", "handler_disabled", "root_not_writable", "root_not_marked", "root_locked", "store_changed",
+    "handlers_not_taken", "handler_in_use", "grants_not_taken", "tls_not_taken", "root_reused" or "other". See
+    docs/reference/json.md. A later version may give a reason of its own to a warning that has "other" today.
+    """
+    warning: _builtins.str
+    """The sentence for people, as in `ClusterStatus.warnings`. Its wording may change."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "reason", b"reason", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WarningDetail: _TypeAlias = WarningDetail  # noqa: Y015
 
 @_typing.final
 class GetStatusRequest(_message.Message):

@@ -46,7 +46,7 @@ def test_the_sick_node_is_named_and_does_not_count(size, reports, warnings, is_s
         for name in names
         if (report := reports.get(name, {})) is not None
     }
-    assert status_warnings(members, heard, "n1") == warnings
+    assert [getattr(each, "warning", each) for each in status_warnings(members, heard, "n1")] == warnings
     assert _quorum(members, heard, "n1").safe_to_stop == is_safe
 
 

@@ -23,6 +23,14 @@ def seeing(api, *stores, disabled=""):
             api.peers.unreachable.add(node_id)
 
 
+async def test_no_other_leader_is_advised_while_a_roots_lock_is_held(api):
+    seeing(api, (), OLD, OLD, disabled="1")
+    api.peers.statuses["n1"] = replace(api.peers.statuses["n1"], disabled_reasons=(("file", "root_locked"),))
+    status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
+    assert [(each.node_id, each.reason) for each in status.warning_details] == [("n1", "root_locked")]
+    assert not status.warning_advice
+
+
 def accepting(api, handler="file"):
     return api.cleanups.AcceptStores(cleanup_pb2.AcceptStoresRequest(handlers=[handler]))
 

@@ -10,10 +10,10 @@ from garbagetruck.cli.app import app
 
 
 async def as_printed(line, exits=0):
-    """In a thread, because the command has a loop of its own."""
+    """In a thread, because the command has a loop of its own. `exits` None: any code will do."""
     runner = CliRunner(env={"GARBAGETRUCK_TIMEOUT": "30s"})
     ran = await asyncio.to_thread(runner.invoke, app, shlex.split(line)[1:])
-    assert ran.exit_code == exits, (line, ran.output, ran.exception)
+    assert exits in (None, ran.exit_code), (line, ran.output, ran.exception)
     return ran
 
 
