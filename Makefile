@@ -17,7 +17,7 @@ RUNTIME := $(VENV)/.runtime-installed
 DEVELOPMENT := $(VENV)/.dev-installed
 FIXED_DISK := $(VENV)/.fixed-disk
 PROGRAMS := $(VENV)/programs/.installed
-NODE_PACKAGES := $(VENV)/node/.installed
+NODE_PACKAGES := $(VENV)/node/.installed $(VENV)/javascript/.installed
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
 ETCD := $(VENV)/etcd/.installed
@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test quick long up bench measurements chaos disaster format format-check lint types imports proto \
-	proto-lint generated reference pytest unit deploy-check dist pins clean distclean
+	proto-lint javascript generated reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -116,6 +116,9 @@ reference: $(DEVELOPMENT) ## generate the manual's tables of commands, settings,
 proto-lint: $(DEVELOPMENT) $(PROGRAMS) ## format and lint of the API, and that it breaks no release
 	$(BIN)/python -m pytest --quiet tests/architecture/test_proto.py
 
+javascript: $(DEVELOPMENT) $(NODE_PACKAGES) ## lint and types of the JavaScript files
+	$(BIN)/python -m pytest --quiet tests/architecture/test_javascript.py
+
 generated: $(DEVELOPMENT) ## is the generated code what its source gives
 	$(BIN)/python tools/generate_proto.py --check
 
@@ -189,11 +192,13 @@ $(PROGRAMS): tests/programs.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
 	@test ! -e $@ || ln -sf ../programs/bin/postgres $(BIN)/postgres
 
-# This fills npm's cache, so that no test waits for a download.
-$(NODE_PACKAGES): client/node/package.json client/node/package-lock.json | $(BIN)/python
+# The packages of the client, and of the checks. This also fills npm's cache, so that no test waits for a download.
+$(VENV)/node/.installed: client/node/package.json client/node/package-lock.json
+$(VENV)/javascript/.installed: tools/javascript/package.json tools/javascript/package-lock.json
+$(NODE_PACKAGES): | $(BIN)/python
 	@mkdir -p $(@D) && cp $^ $(@D) \
 		&& (cd $(@D) && npm ci --silent --prefer-offline --ignore-scripts --no-audit --no-update-notifier) && touch $@ \
-		|| echo "The packages of the Node.js client were not fetched, which takes npm. Going on without them."
+		|| echo "The packages of $(firstword $^) were not fetched, which takes npm. Going on without them."
 
 $(DEPLOY_PROGRAMS): tests/deploy/programs.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
