@@ -281,7 +281,7 @@ async def test_streams_leave_room_for_heartbeats(attaching):
 
 
 async def test_i15_stream_is_replaced_when_it_is_no_longer_valid(attaching):
-    async with attaching(300, valid_for_ms=0) as node:
+    async with attaching(6_000, valid_for_ms=0) as node:
         await eventually(lambda: len(node.requests("AttachSession")) > 1)
 
 
