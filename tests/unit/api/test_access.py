@@ -194,7 +194,7 @@ async def test_status_hides_others_bytes_and_all_stores(api, monkeypatch):
     statuses = api.peers.statuses
     statuses["n1"] = replace(statuses["n1"], spaces=(Space("file", "secret", 1, 100),))
     api.regrant(RESIZER + OTHERS + grant("tenant", "viewer", ["default"]))
-    assert str(await api.root("GetStatus")).count("secret") == 4
+    assert str(await api.root("GetStatus")).count("secret") == 5
     for caller, removed in (api.resizer, []), (Caller(api.channel, "tenant"), [1]):
         status = (await caller("GetStatus")).status
         assert "secret" not in str(status)
