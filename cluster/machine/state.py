@@ -307,6 +307,7 @@ class State:
         """What the highest feature level that was ever applied can do. A reader of this state needs that level."""
         self.digest = DigestSum()
         self._declare_tables(self.digest)
+        self._declare_later_tables(self.digest)
         self.expired_holders: dict[str, dict[str, int]] = {}
         """Namespace -> holder -> when it last lost a lease by expiry, oldest first: the brake's memory."""
         self.brake_missing: dict[str, dict[str, None]] = {}
@@ -320,10 +321,10 @@ class State:
         """Of the entry that is being applied. They leave with its result, and are never stored."""
         self._make_indexes()
 
-    def _declare_tables(self, digest: DigestSum) -> None:  # noqa: PLR0915 - one for each table
+    def _declare_tables(self, digest: DigestSum) -> None:
         """FORMAT: each table with its number, its rows and their key. The digest and snapshots follow from this.
 
-        Snapshots hold the tables in this order, and `snapshot.Loader` relies on it. So add new ones at the end.
+        Snapshots hold the tables in this order, and `snapshot.Loader` relies on it.
         """
         self.members = Table(digest, 1, MemberRecord, _id)
         self.namespaces = Table(digest, 2, Namespace, lambda each: each.name)
@@ -363,6 +364,9 @@ class State:
         self.absences = AbsenceTable(digest, 90)
         self.returning = ReturningTable(digest, 91)
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
+
+    def _declare_later_tables(self, digest: DigestSum) -> None:
+        """FORMAT: the tables from feature level 10 on, as in `_declare_tables`. Add new ones at the end."""
         self.overdue = OverdueTable(digest, 93)
         self.admissions = Table(digest, 94, Admission, _id)
         self.timer_renewers = Table(digest, 101, Marked, _resource_key)
