@@ -263,6 +263,6 @@ class _Lane:
             self._start([call], remaining_s)
             return
         if isinstance(error, errors.LeaseNotFound | errors.SessionNotFound | errors.LeaseEnded | errors.SessionEnded):
-            header = answer.message.header  # sessions recognize a restore by these
+            header: header_pb2.ResponseHeader = answer.message.header  # sessions recognize a restore by these
             error.metadata = {"cluster_id": header.cluster_id, "incarnation": str(header.incarnation), **error.metadata}
         call.result.set_exception(final_error(error, unknown=answer.uncertain))

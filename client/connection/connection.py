@@ -46,6 +46,8 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.observer import Observer, observer_of
 from garbagetruck.client.world import World, grpc_timeout
+from garbagetruck.v1.error_pb2 import ItemError
+from garbagetruck.v1.header_pb2 import ResponseHeader
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
@@ -630,7 +632,8 @@ class Connection:
         self._note(endpoint, response)
         if is_first:
             return self._endpoints.leads(endpoint) and self._endpoints.follower() is not None
-        if response.header.node_id and not response.header.leader_id:
+        header: ResponseHeader = response.header
+        if header.node_id and not header.leader_id:
             self._endpoints.failed(endpoint)
             self._endpoints.unavailable(endpoint)
             return True
@@ -673,10 +676,11 @@ class Connection:
         return error
 
     def _note(self, endpoint: Endpoint, response: Any) -> None:
-        self.feature_level = response.header.feature_level
+        header: ResponseHeader = response.header  # every response has one
+        self.feature_level = header.feature_level
         self.answers += 1
-        self._endpoints.answered(endpoint, response.header)
-        if not self.members.is_started and response.header.cluster_id and not self.is_closing:
+        self._endpoints.answered(endpoint, header)
+        if not self.members.is_started and header.cluster_id and not self.is_closing:
             self.members.start()
 
     def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
@@ -757,5 +761,5 @@ def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
 
 def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
     """Choose the error of each item of a batch that has one, by position."""
-    errors = answer.message.errors
+    errors: Sequence[ItemError] = answer.message.errors
     return {each.index: final_error(error_of_status(each.status), unknown=answer.uncertain) for each in errors}
