@@ -29,6 +29,7 @@ from garbagetruck.client.calls import leases
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.client.records.overview import Grant
+from garbagetruck.client.temporary.places import lock_logger
 
 T = TypeVar("T")
 
@@ -47,6 +48,7 @@ class Notes(logging.Handler):
 
 leases.logger.addHandler(logging.NullHandler())  # the commands say the same in the command line's terms
 leases.grace_logger.addHandler(Notes("Warning: "))
+lock_logger.addHandler(Notes("Warning: "))
 
 PAGE_ITEMS_MAX = 1_000
 """How many items the API gives in one page."""

@@ -39,7 +39,7 @@ UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbaget
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 """The only errors that say that nothing has this name."""
 
-logger = logger_of("temporary")
+lock_logger = logger_of("locks")
 
 
 def as_typed(location: object, field: str) -> str:
@@ -189,7 +189,7 @@ def lock(place: Place, *, is_part: bool = False) -> Lock:
 
 @cache
 def _warn_once_of_no_lock(reason: str) -> None:
-    logger.warning(
+    lock_logger.warning(
         "this program cannot lock its files: %s. Its leases still protect them, but it can lose them if it is stopped"
         " or cut off for longer than the silence wait; see `garbagetruck docs lifetimes`",
         reason,

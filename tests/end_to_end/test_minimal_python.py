@@ -43,6 +43,8 @@ def test_kernel_without_ofd_locks_is_named_and_files_still_go(tmp_path, monkeypa
         monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", endpoints_of(cluster))
         ran = subprocess.run([sys.executable, "-c", TWO_BLOCKS], capture_output=True, text=True, check=True)
         assert ran.stderr.count("cannot lock") == 1
+        wrapped = subprocess.run([*GARBAGETRUCK, "run", "--", "true"], capture_output=True, text=True, check=True)
+        assert wrapped.stderr.count("cannot lock") == 1
         first, second = map(Path, ran.stdout.split())
         until(lambda: not first.exists() and not second.exists())
 
