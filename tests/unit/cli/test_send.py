@@ -216,7 +216,7 @@ async def test_problem_without_a_known_phrase_is_told(api, root, tmp_path, probl
 
 @pytest.mark.parametrize(
     ("problem", "expected"),
-    [(nothing, SUCCEEDS), (missing_root, FAILS), (bad_grants, FAILS), (removed_handler, CANNOT_TELL)],
+    [(nothing, SUCCEEDS), (unwritable_root, CANNOT_TELL), (bad_grants, FAILS), (removed_handler, CANNOT_TELL)],
 )
 async def test_warning_of_an_older_node_is_no_silent_success(api, root, tmp_path, monkeypatch, problem, expected):
     def without_details(*arguments, build=cluster.cluster_status):
