@@ -60,6 +60,7 @@ class FileCleaner:
         parameters, ended = {"path": task.path}, asyncio.Event()
         call = CleanupCall(
             cluster_id=task.cluster_id,
+            founded_ms=task.founded_ms,
             namespace=task.namespace,
             resource=task.resource,
             generation=task.generation,

@@ -413,6 +413,7 @@ class _Worker:
             idempotency_key=sent.idempotency_key,
             attempt=sent.attempt,
             cluster_id=sent.cluster_id,
+            founded_ms=sent.founded_ms,
             erase=sent.erase,
             within_kept=sent.within_kept,
             clock=partial(self._left_s, deadline_ns),

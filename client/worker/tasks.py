@@ -76,7 +76,8 @@ class Task:
     sizes: list[int] = field(default_factory=list, repr=False)
     """What `removed` was given, unchecked."""
     quiet_ms: int | None = field(default=None, repr=False)
-    """As in the API's `Task`."""
+    """As in the API's `Task`, like the next."""
+    founded_ms: int = field(default=0, repr=False)
 
     @property
     def remaining(self) -> float:

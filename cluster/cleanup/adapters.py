@@ -263,6 +263,14 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.quiet_ms(resource)
 
     @override
+    def founded_ms(self) -> int:
+        return self._machine.founded_unix_ms
+
+    @override
+    def has_lost_keeps(self) -> bool:
+        return bool(self._machine.reused_roots())
+
+    @override
     def is_kept(self, target: str) -> bool:
         return self._machine.is_kept(target)
 

@@ -315,7 +315,12 @@ class Attempt:
         return self._open
 
     def call(
-        self, cluster_id: str, clock_ms: int, remaining_s: Callable[[], float], nearest_kept: Callable[[str], str]
+        self,
+        cluster_id: str,
+        founded_ms: int,
+        clock_ms: int,
+        remaining_s: Callable[[], float],
+        nearest_kept: Callable[[str], str],
     ) -> CleanupCall:
         """`nearest_kept` returns a target if it is kept, else the nearest kept one that contains it, else ""."""
         resource, claim, spec = self._resource, self._granted, self._spec
@@ -339,6 +344,7 @@ class Attempt:
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
             erase=resource.grace_ended,
             within_kept=kept and target.removesuffix(spec.target.removeprefix(kept)),
+            founded_ms=founded_ms,
         )
 
     def _still_leading(self) -> bool:

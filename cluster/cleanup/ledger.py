@@ -41,6 +41,9 @@ class Ledger(Protocol):
     def cluster_id(self) -> str:
         """The cluster's id, which every leader knows."""
 
+    def founded_ms(self) -> int:
+        """When the cluster was founded, since 1970; 0: not known."""
+
     def waiting_counts(self) -> Mapping[str, int]:
         """How many cleanups wait for a claim, by handler, claimable or not. Does not scan them."""
 
@@ -67,6 +70,9 @@ class Ledger(Protocol):
 
     def is_kept(self, target: str) -> bool:
         """Whether the cluster remembers a keep of this target. If so, it cannot be claimed."""
+
+    def has_lost_keeps(self) -> bool:
+        """Whether an earlier cluster with the same id may have kept things: see `machine/reused_roots.py`."""
 
     def quiet_ms(self, resource: Resource) -> int | None:
         """What its handler has to ask the store: see `machine/witnesses.py`."""

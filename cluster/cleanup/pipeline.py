@@ -115,9 +115,12 @@ class Pipeline:
                 asked.append(attempt)
             else:
                 self._pass_on(attempt, self._report)
-        cluster_id, clock_ms = self._context.ledger.cluster_id(), self._context.ledger.clock_ms()
+        ledger = self._context.ledger
+        cluster_id = ledger.cluster_id()
+        founded_ms = ledger.founded_ms()
+        clock_ms = ledger.clock_ms()
         nearest_kept = cache(self._nearest_kept)  # the targets of a batch often share their folder
-        calls = [each.call(cluster_id, clock_ms, remaining_s, nearest_kept) for each in asked]
+        calls = [each.call(cluster_id, founded_ms, clock_ms, remaining_s, nearest_kept) for each in asked]
         await self._ask(asked, partial(clean_all, [each.handler for each in asked], calls), remaining_s(), cleaned)
 
     async def _report(self, batch: Batch) -> None:
@@ -171,6 +174,8 @@ class Pipeline:
             take(attempt, None, TIMED_OUT)
 
     def _nearest_kept(self, target: str) -> str:
+        if self._context.ledger.has_lost_keeps():
+            return target  # any folder may have been kept
         return next(filter(self._context.ledger.is_kept, (target, *containers(target))), "")
 
     def _remaining_s(self, until_ns: int) -> float:

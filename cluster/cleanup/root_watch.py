@@ -30,7 +30,6 @@ from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.registry import LOOK_S_MAX, HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import SCHEME
 from garbagetruck.cluster.handlers.file.progress import Progress, ProgressFile
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
@@ -241,11 +240,11 @@ class RootWatch:
         if conflict or not (may_take_over or (found and self._is_own(found) and not self._is_earlier(found))):
             return False
         if self._still_leads(first_index):
-            await self._write(root, found, is_reused=is_reused)
+            await self._write(root, is_reused=is_reused)
         return self._still_leads(first_index)
 
-    async def _write(self, root: _Root, found: Progress | None, *, is_reused: bool) -> None:
-        """Replace `found` with this leader's progress. A failure stops no cleanup: a full disk has to be cleaned."""
+    async def _write(self, root: _Root, *, is_reused: bool) -> None:
+        """Write this leader's progress. A failure stops no cleanup, because a full disk has to be cleaned."""
         machine = self.machine
         own = Progress(
             incarnation=machine.incarnation,
@@ -259,15 +258,11 @@ class RootWatch:
             is_reused=is_reused,
         )
         try:
-            if found is not None and self._is_earlier(found):
-                await self.run_blocking(partial(root.file.take_over, found, own))
-            else:
-                await self.run_blocking(partial(root.file.write, own))
-        except (OSError, FenceBusyError) as error:
+            await self.run_blocking(partial(root.file.write, own))
+        except OSError as error:
             if root.is_written:
-                why = error.strerror if isinstance(error, OSError) else str(error)
                 risk = "a start from an older disk image, or a second incarnation, may go unnoticed"
-                _log.warning("root_progress_not_written", file=str(root.file.path), error=why, risk=risk)
+                _log.warning("root_progress_not_written", file=str(root.file.path), error=error.strerror, risk=risk)
             root.is_written = False
         else:
             root.is_written = True
@@ -282,6 +277,8 @@ class RootWatch:
                 return known
         if found.incarnation > self.machine.incarnation:
             kind, applies = Conflict.SUPERSEDED, True
+        elif self._is_later(found):
+            kind, applies = Conflict.AHEAD, True
         elif self._is_own(found):
             kind, applies = Conflict.AHEAD, not self._is_in_log(found)
         else:
@@ -313,6 +310,10 @@ class RootWatch:
         is_from_this_log = self._is_own(found) and self._is_in_log(found)
         return found.predates(self.machine.founded_unix_ms) and not is_from_this_log
 
+    def _is_later(self, found: Progress) -> bool:
+        """Whether this is from a cluster that was founded while ours was away. Only a later restore overrules it."""
+        return found.founded_ms != self.machine.founded_unix_ms and self.machine.has_run_before(found.founded_ms)
+
     def _has_only_earlier_progress(self, root: _Root) -> bool:
         """Whether the root and each copy of it have either an earlier cluster's progress file, or none."""
         copies = {root, *(each for _, each in self._configured() if each.key == root.key)}
@@ -326,7 +327,7 @@ class RootWatch:
             may_be_unmounted = not root.file.root_id
             is_reused = was_reused and may_be_unmounted
         else:
-            is_marked = found.is_reused and self._is_own(found) and self._is_in_log(found)
+            is_marked = found.is_reused and found.founded_ms == self.machine.founded_unix_ms
             is_reused = was_reused or is_marked or self._is_earlier(found)
         if is_reused != was_reused:
             await self.queue.submit((NoteReusedRoot(file, is_reused),), timeout_s=PROPOSAL_TIMEOUT_S)

@@ -293,7 +293,12 @@ class CleanupCall:
     erase: bool = False
     """Whether an operator ran `cleanup now`. A handler with a trash then deletes for good."""
     within_kept: str = ""
-    """The nearest kept target that contains this one, if any. It must stay, even if this cleanup leaves it empty."""
+    """The nearest kept target that contains this one, if any. It must stay, even if this cleanup leaves it empty.
+
+    While the keeps of an earlier cluster with the same id are lost, it is the folder that contains the target.
+    """
+    founded_ms: int = 0
+    """When the cluster was founded, since 1970; 0: not known. A new founding with the same id has low tokens."""
 
     def may_proceed(self) -> bool:
         """Whether an effect may still be started. Ask immediately before each one."""

@@ -9,7 +9,7 @@ import unicodedata
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Generic, NamedTuple, TypeVar
 
@@ -685,9 +685,15 @@ class Queries:
 
     @property
     def founded_unix_ms(self) -> int:
-        """When this cluster was founded. 0 after a restore, and if that was before feature level 12."""
-        founding = self._state.founding_times.get(self._state.incarnation)
-        return 0 if founding is None else founding.unix_ms
+        """When this cluster was founded; 0 if that was before feature level 12. A restore does not change it."""
+        for founding in self._state.founding_times.rows.values():
+            return founding.unix_ms
+        return 0
+
+    def has_run_before(self, unix_ms: int) -> bool:
+        """Whether this incarnation has recorded an earlier time of day than this one."""
+        since_restore = takewhile(lambda note: note.unix_ms > 0, reversed(self._state.time_notes))
+        return any(note.unix_ms < unix_ms for note in since_restore)
 
     def reused_roots(self) -> list[str]:
         """The progress files of the roots that an earlier cluster with the same id has cleaned."""

@@ -8,11 +8,13 @@ from contextlib import closing
 import pytest
 
 import garbagetruck
+from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import BUCKETS, ENTRIES_PER_BUCKET, Fence
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.lone import Lone
 from tests.cluster_fixtures.releases import code_of
+from tests.support.applications import running
 from tests.support.sizes import long_except
 from tests.support.waiting import until
 
@@ -58,9 +60,9 @@ def assert_report_waits(node):
     assert (node.root / "report").exists()
 
 
-def fill_the_fence(node):
+def fill_the_fence(root):
     """Leave high tokens in every bucket, as a cluster does that has cleaned for months."""
-    with closing(Fence(str(node.root), "tests")) as fence, fence as tokens:
+    with closing(Fence(str(root), "tests")) as fence, fence as tokens:
         for number in range(3 * BUCKETS * ENTRIES_PER_BUCKET):
             tokens.admit(f"file:/{number}", 2**41 + number)
 
@@ -77,7 +79,7 @@ def test_i14_only_its_own_temporary_files_go_until_the_operator_decides(tmp_path
     assert ("founded_ms" in node.progress()) == (earlier != "5cb3d20d")
     if earlier == "restored":
         node.file.write_text(json.dumps(node.progress() | {"incarnation": 2, "founded_ms": 0}))
-    fill_the_fence(node)
+    fill_the_fence(node.root)
 
     with node.running("--bootstrap"):
         node.line("lease release", node.lease("report"))
@@ -148,3 +150,74 @@ def test_i14_progress_from_after_the_founding_stops_everything(node):
             pass
         node.holds_back(str(file.path), "is ahead of this cluster")
     assert node.progress() == written
+
+
+@pytest.mark.long
+def test_i4_old_tokens_overtake_nothing_in_a_node_or_a_worker(node, tmp_path):
+    """The operator removes the progress file before the founding, and a worker's root never had one."""
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    for root in (node.root, disk):
+        fill_the_fence(root)
+    node.file.unlink()
+    worker = [*GARBAGETRUCK, "worker", "host", "--root", disk, "--endpoints", str(node.plan.api)]
+    with node.running("--bootstrap"), running(*worker), connect(node) as truck:
+        cleans_a_temporary_file(node)
+        until((disk / HANDLER_FILE).exists)
+        with truck.temp_file(disk) as file:
+            pass
+        until(lambda: not file.path.exists())
+
+
+@pytest.mark.long
+def test_i14_folder_that_may_have_been_kept_stays_when_it_is_left_empty(tmp_path):
+    node = Lone(tmp_path / "node", "remove_empty_folders = true")
+    keep_a_report_and_lose_the_disk(node)
+    (node.root / "inbox").mkdir()
+    with node.running("--bootstrap"), connect(node) as truck:
+        cleans_a_temporary_file(node)
+        with truck.temp_file(node.root / "inbox"):
+            pass
+        until(lambda: truck.status().cleanup.deleted == 2)
+    assert (node.root / "inbox").exists()
+
+
+@pytest.mark.long
+def test_i14_earlier_cluster_with_a_higher_incarnation_deletes_nothing_on_its_return(tmp_path):
+    node = Lone(tmp_path / "node")
+    with node.running("--bootstrap"):
+        until_progress_is_written(node)
+    node.restore(node.plan.data_dir.rename(tmp_path / "first"))
+    with node.running():
+        node.line("cleanup resume -A --yes")
+        node.cleans("garbage")
+    earlier = node.plan.data_dir.rename(tmp_path / "second")
+    with node.running("--bootstrap"):
+        cleans_a_temporary_file(node)
+        node.line("lease release --keep-resource", node.lease("report"))
+    shutil.rmtree(node.plan.data_dir)
+    earlier.rename(node.plan.data_dir)
+    with node.running():
+        node.line("lease release", node.lease("report"))
+        node.holds_back("report", "is ahead of this cluster")
+
+    node.restore(node.plan.data_dir.rename(tmp_path / "third"))
+    with node.running():
+        node.line("cleanup resume -A --yes")
+        cleans_a_temporary_file(node)
+        assert not node.progress()["is_reused"]
+
+
+@pytest.mark.long
+def test_i14_wait_outlasts_a_restore_onto_a_moved_root(node, tmp_path):
+    with node.running("--bootstrap"):
+        cleans_a_temporary_file(node)
+    handlers = tmp_path / "node/copy-of-node.toml"
+    (tmp_path / "moved").mkdir()
+    moved = node.root.rename(tmp_path / "moved/root")
+    handlers.write_text(handlers.read_text().replace(str(node.root), str(moved)))
+    node.file = moved / node.file.name
+    node.restore(node.plan.data_dir.rename(tmp_path / "old"))
+    with node.running(), connect(node) as truck:
+        until(lambda: node.progress()["incarnation"] == 2)
+        assert f"remove {node.file}" in str(truck.status().warnings)

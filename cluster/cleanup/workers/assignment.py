@@ -132,6 +132,7 @@ class Assignment(StandIn):
         message.id = claim_task_id(call.generation, call.fencing_token, call.idempotency_key)
         message.identity, message.fencing_token, message.attempt = call.identity, call.fencing_token, call.attempt
         message.idempotency_key, message.cluster_id, message.erase = call.idempotency_key, call.cluster_id, call.erase
+        message.founded_ms = call.founded_ms
         message.within_kept = call.within_kept[len(call.target) - len(message.path) :]  # a target ends with its path
         earlier_s = min(EARLIER_S_MAX, call.remaining_s() / 4)
         withheld_s = max(earlier_s, call.remaining_s() * DRIFT_SHARE)

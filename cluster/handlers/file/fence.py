@@ -19,6 +19,7 @@ The table is not synced to disk. It protects against paused processes, and none 
 The file gets all its blocks when a node or worker starts, so that a full disk can be cleaned.
 
 Each cluster has its own table: tokens of different clusters cannot be compared, and a new cluster begins with low ones.
+A cluster that is founded again has the same id, and so the same file. Its first attempt empties the table.
 
 Must not know: how things are removed.
 """
@@ -54,7 +55,10 @@ LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
 NOT_OURS = "if a node or worker wrote it, make it a plain file of this user; otherwise remove it"
 
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
+_FOUNDED = struct.Struct("<q")
+"""Follows `_MAGIC`: when the cluster was founded whose tokens the table holds. 0: not known."""
 _TABLE_AT = 4_096
+_BLOCK_BYTES = 4_096
 _BUCKET = struct.Struct("<Q" + "QQ8s" * ENTRIES_PER_BUCKET)
 _FILE_BYTES = _TABLE_AT + BUCKETS * _BUCKET.size
 _NOTHING = b"\0" * FINGERPRINT_BYTES
@@ -175,10 +179,6 @@ class FenceTable:
             if os.pwrite(self._descriptor, _BUCKET.pack(*self._bucket), self._offset) != _BUCKET.size:
                 raise OSError(errno.ENOSPC, "the fence's table could not be written in full")
 
-    def clear(self) -> None:
-        """Forget all tokens, because they belong to an earlier cluster with the same id."""
-        os.pwrite(self._descriptor, bytes(_FILE_BYTES - _TABLE_AT), _TABLE_AT)
-
 
 class Fence:
     """One root's lock and table, for one cluster. Used from any thread; made without touching the disk.
@@ -186,9 +186,10 @@ class Fence:
     `with` holds the lock, for a few file system calls. It raises `FenceBusyError`, `FenceUnusableError`, `OSError`.
     """
 
-    def __init__(self, root: str, cluster_id: str, owners: Collection[int] = ()) -> None:
-        """`root` has no links. `owners` is as for `open_plain`."""
+    def __init__(self, root: str, cluster_id: str, owners: Collection[int] = (), founded_ms: int = 0) -> None:
+        """`root` has no links. `owners` is as for `open_plain`, and `founded_ms` as in `CleanupCall`."""
         self._root, self._owners = root, owners
+        self._founded_ms = founded_ms
         self._name = f"{RESERVED_PREFIX}fence-{hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()}"
         self._path = f"{root}/{self._name}"
         self._mutex = threading.Lock()
@@ -249,6 +250,7 @@ class Fence:
                 self._drop()
             if not self._checked:
                 self._check_format()
+                self._forget_earlier_cluster()
                 self._checked = True
         except BaseException:
             self._drop()  # releases the lock, for which another node may be waiting
@@ -294,6 +296,20 @@ class Fence:
                 fcntl.ioctl(self._descriptor, _FS_IOC_SETFLAGS, struct.pack("l", _FS_NOCOW_FL))
         os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
         os.pwrite(self._descriptor, _MAGIC, 0)
+
+    def _forget_earlier_cluster(self) -> None:
+        """Empty the table if its tokens are from before this cluster's founding. They would overtake every claim."""
+        (stored_ms,) = _FOUNDED.unpack(
+            os.pread(self._descriptor, _FOUNDED.size, len(_MAGIC)).ljust(_FOUNDED.size, b"\0")
+        )
+        if stored_ms >= self._founded_ms:
+            return
+        # Unused parts are not written, because a full disk may have no blocks for them.
+        for offset in range(_TABLE_AT, _FILE_BYTES, _BLOCK_BYTES):
+            block = os.pread(self._descriptor, _BLOCK_BYTES, offset)
+            if block.strip(b"\0"):
+                os.pwrite(self._descriptor, bytes(len(block)), offset)
+        os.pwrite(self._descriptor, _FOUNDED.pack(self._founded_ms), len(_MAGIC))
 
     def _drop(self) -> None:
         if self._descriptor >= 0:

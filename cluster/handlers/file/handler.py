@@ -171,8 +171,8 @@ class FileHandler(BatchHandler):
         self._run_start = OneAtATime(run_blocking)
         self._run_look = {root.name: OneAtATime(run_blocking) for root in roots}
         self._watchers: list[asyncio.Task[None]] = []
-        self._fences: dict[tuple[str, str], Fence] = {}
-        """By the root's name and the cluster's id."""
+        self._fences: dict[tuple[str, str, int], Fence] = {}
+        """By the root's name, the cluster's id, and the time of its founding."""
         self._held_locks: dict[str, str] = {}
         """By the root's name: a lock for which an attempt has waited in vain."""
         self._observations: dict[str, GatheredCalls[Batch]] = {}
@@ -361,7 +361,7 @@ class FileHandler(BatchHandler):
         return Removal(
             place,
             device,
-            self._fence(place.root, call.cluster_id),
+            self._fence(place.root, call),
             call,
             self._purgers[place.root.name],
             directories=self._options.directories,
@@ -420,10 +420,10 @@ class FileHandler(BatchHandler):
             queues[root.name] = GatheredCalls(self._run_blocking, begin_batch, calls_per_hop, Batch.free)
         return queues[root.name]
 
-    def _fence(self, root: Root, cluster_id: str) -> Fence:
-        key = (root.name, cluster_id)
+    def _fence(self, root: Root, call: CleanupCall) -> Fence:
+        key = (root.name, call.cluster_id, call.founded_ms)
         if key not in self._fences:
-            self._fences[key] = Fence(root.real, cluster_id, self._markers.owners)
+            self._fences[key] = Fence(root.real, call.cluster_id, self._markers.owners, call.founded_ms)
         return self._fences[key]
 
     async def _purge(self, name: str) -> None:
@@ -435,7 +435,7 @@ class FileHandler(BatchHandler):
             if state.identity is None:
                 continue
             folders = Folders(state.root, state.identity)
-            fences = [fence for (root, _), fence in self._fences.items() if root == name]
+            fences = [fence for (root, _, _), fence in self._fences.items() if root == name]
             try:
                 pause_s = await self._run_blocking(partial(_take_turn, purger, folders, fences))
             except RootChangedError:

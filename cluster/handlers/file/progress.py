@@ -19,7 +19,6 @@ from garbagetruck.base.hosts import store_mark
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root, open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.fence import Fence
 from garbagetruck.cluster.handlers.file.roots import read_id
 from garbagetruck.cluster.handlers.file.walk import RootChangedError, closing
 
@@ -94,18 +93,6 @@ class ProgressFile:
                 was_removed = progress.is_reused and isinstance(error, FileNotFoundError)
                 if self.root_id and not was_removed:
                     store_mark(path, line.decode(), replace=True)
-
-    def take_over(self, earlier: Progress, own: Progress) -> None:
-        """Replace an earlier cluster's progress, and drop its fencing tokens, which would overtake every new claim.
-
-        The root's lock and the second read keep a deposed leader from dropping its successor's tokens. Raises `OSError`
-        and `FenceBusyError`.
-        """
-        fence = Fence(os.path.realpath(self.root), self.cluster_id)
-        with contextlib.closing(fence), fence as tokens:
-            if self.read() == earlier:
-                self.write(own)
-                tokens.clear()
 
     @contextlib.contextmanager
     def _pinned(self) -> Iterator[Path]:

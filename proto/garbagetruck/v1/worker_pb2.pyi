@@ -213,6 +213,7 @@ class Task(_message.Message):
     ERASE_FIELD_NUMBER: _builtins.int
     WITHIN_KEPT_FIELD_NUMBER: _builtins.int
     QUIET_MS_FIELD_NUMBER: _builtins.int
+    FOUNDED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
@@ -247,6 +248,10 @@ class Task(_message.Message):
     """OBSERVE: a worker that can see a use of the target should answer NOT_YET while it is locked, or has changed within
     so many milliseconds. Absent if an operator has ordered the cleanup.
     """
+    founded_ms: _builtins.int
+    """CLEAN: when the cluster was founded, in milliseconds since 1970. 0: not known, as before version 0.7. A cluster
+    that is founded again with the same id begins with low tokens, so a worker that stores tokens then forgets them.
+    """
     def __init__(
         self,
         *,
@@ -265,10 +270,11 @@ class Task(_message.Message):
         erase: _builtins.bool = ...,
         within_kept: _builtins.str = ...,
         quiet_ms: _builtins.int | None = ...,
+        founded_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "quiet_ms", b"quiet_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "founded_ms", b"founded_ms", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__quiet_ms: _TypeAlias = _typing.Literal["quiet_ms"]  # noqa: Y015
     _WhichOneofArgType__quiet_ms: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms"]  # noqa: Y015

@@ -70,6 +70,14 @@ class MachineLedger(Ledger):
         return self.driver.machine.quiet_ms(resource)
 
     @override
+    def founded_ms(self) -> int:
+        return 0
+
+    @override
+    def has_lost_keeps(self) -> bool:
+        return False
+
+    @override
     def is_kept(self, target: str) -> bool:
         return self.driver.machine.is_kept(target)
 

@@ -1,6 +1,7 @@
 """The lock of a root and its table of tokens."""
 
 import random
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,19 @@ def root(tmp_path: Path) -> Path:
 def the_fence(root: Path) -> Path:
     (found,) = root.glob(".garbagetruck-fence-*")
     return found
+
+
+def test_i5_only_a_later_founding_empties_the_table(root: Path) -> None:
+    def admit(token, founded_ms):
+        with closing(Fence(str(root), "c", founded_ms=founded_ms)) as opened, opened as table:
+            table.admit("file:/x", token)
+
+    admit(1_000, founded_ms=0)
+    admit(100, founded_ms=5)
+    admit(10, founded_ms=7)
+    for founded_ms in (7, 5, 0):
+        with pytest.raises(OvertakenError):
+            admit(9, founded_ms)
 
 
 def test_i5_lower_token_is_refused_equal_is_retry(root: Path) -> None:

@@ -172,6 +172,14 @@ class FakeLedger(Ledger):
         return None
 
     @override
+    def founded_ms(self) -> int:
+        return 0
+
+    @override
+    def has_lost_keeps(self) -> bool:
+        return False
+
+    @override
     def is_kept(self, target: str) -> bool:
         return False
 

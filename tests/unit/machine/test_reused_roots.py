@@ -47,10 +47,12 @@ def test_time_of_the_founding_outlasts_a_change_of_the_clock():
     assert integrity.restored(log.machine).founded_unix_ms == NOON_MS
 
 
-@pytest.mark.parametrize(("level", "change"), [(11, MachineDriver.upgrade), (12, restore)])
-def test_upgrade_and_restore_are_no_founding(level, change):
+@pytest.mark.parametrize(
+    ("level", "change", "founded_ms"), [(11, MachineDriver.upgrade, 0), (11, restore, 0), (12, restore, NOON_MS)]
+)
+def test_upgrade_and_restore_are_no_founding(level, change, founded_ms):
     log = MachineDriver(wall_ms=NOON_MS).begin(level=level)
     change(log)
     log.wall_ms += 3_600_000
     log.advance(1)
-    assert log.machine.founded_unix_ms == 0
+    assert log.machine.founded_unix_ms == founded_ms
