@@ -275,15 +275,19 @@ class RootWatch:
             is_harmless = self.machine.doubts_everything and not self.machine.cleanups_paused
             if not (known.kind is Conflict.CONTESTED and quiet_s >= RIVAL_STOPPED_AFTER_S and is_harmless):
                 return known
+        kind = self._kind_of_conflict(found, before)
+        return None if kind is None else RootConflict(root.key, kind, found.incarnation)
+
+    def _kind_of_conflict(self, found: Progress, before: Progress | None) -> Conflict | None:
+        """What the file shows, given what it held at the look before."""
         if found.incarnation > self.machine.incarnation:
-            kind, applies = Conflict.SUPERSEDED, True
-        elif self._is_later(found):
-            kind, applies = Conflict.AHEAD, True
-        elif self._is_own(found):
-            kind, applies = Conflict.AHEAD, not self._is_in_log(found)
-        else:
-            kind, applies = Conflict.CONTESTED, before is not None and before != found and not self._is_own(before)
-        return RootConflict(root.key, kind, found.incarnation) if applies else None
+            return Conflict.SUPERSEDED
+        if self._is_later(found):
+            return Conflict.AHEAD
+        if self._is_own(found):
+            return None if self._is_in_log(found) else Conflict.AHEAD
+        is_rival_writing = before is not None and before != found and not self._is_own(before)
+        return Conflict.CONTESTED if is_rival_writing else None
 
     def _is_in_log(self, found: Progress) -> bool:
         """The index alone would not tell, if the log has grown while the root was not mounted."""
