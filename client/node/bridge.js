@@ -4,11 +4,12 @@
 const path = require("node:path");
 const { MessageChannel, Worker: NodeThread, receiveMessageOnPort } = require("node:worker_threads");
 const { GarbageTruckError } = require("./error");
+const { LAST_TRY_MS } = require("./postponed");
 const { emitWarning } = require("./text");
 
 const EXIT_MS_MAX = 1000; // for closing sessions without leases, which would expire anyway
 
-/** The threads that have opened a background session. */
+/** The threads that have opened a background session, or may have postponed calls. */
 const toCloseAtExit = new Set();
 
 function closeAtExit() {
@@ -51,6 +52,12 @@ class Thread {
   stopped = "";
   /** For a command in a message: the given `endpoints`, and `hasCredentials`. */
   access = {};
+  /** The client's settings of these names. */
+  failFast = false;
+  timeoutMs = 0;
+  /** The numbers of the pending commands that do not keep the process alive. */
+  #backgroundCalls = new Set();
+  #waits = 0;
   /** The keys of the sessions and leases that do not keep the process alive. */
   #background = new Set();
   #thread;
@@ -78,9 +85,13 @@ class Thread {
     return ++this.#numbers;
   }
 
-  addBackground(key) {
+  closeAtExit() {
     if (!toCloseAtExit.size) process.on("exit", closeAtExit);
     toCloseAtExit.add(this);
+  }
+
+  addBackground(key) {
+    this.closeAtExit();
     this.#background.add(key);
     this.#unrefIfIdle();
   }
@@ -90,16 +101,46 @@ class Thread {
     this.#background.delete(key);
   }
 
-  #unrefIfIdle() {
-    if (!this.#pending.size && this.states.size === this.#background.size && !this.stopped) this.#port.unref();
+  /** The commands that `send` sends at once do not keep the process alive. Whoever needs their result calls `wait`. */
+  inBackground(send) {
+    const first = this.#numbers + 1;
+    const result = send();
+    for (let number = first; number <= this.#numbers; number++) {
+      if (this.#pending.has(number)) this.#backgroundCalls.add(number);
+    }
+    this.#unrefIfIdle();
+    return result;
   }
 
-  /** Close the background sessions without leases. It blocks, because the event loop has ended. */
+  /** Keep the process alive until the promise has settled. */
+  async wait(promise) {
+    this.#waits++;
+    this.#port.ref();
+    try {
+      return await promise;
+    } finally {
+      this.#waits--;
+      this.#unrefIfIdle();
+    }
+  }
+
+  #unrefIfIdle() {
+    const isAwaited = this.#waits > 0 || this.#pending.size > this.#backgroundCalls.size;
+    if (!isAwaited && this.states.size === this.#background.size && !this.stopped) this.#port.unref();
+  }
+
+  /** Give the postponed calls a last try, and close the background sessions without leases. */
   closeIdle() {
     const idle = [...this.#background].filter((key) => !this.states.get(key).leases.size);
+    this.#runBlocking("finishPostponed", [], LAST_TRY_MS + this.timeoutMs);
+    this.#runBlocking("closeSessions", [idle], EXIT_MS_MAX);
+  }
+
+  /** For the time after the event loop has ended. */
+  #runBlocking(command, parameters, withinMs) {
     const done = new Int32Array(new SharedArrayBuffer(4));
-    this.post("closeAndNotify", [idle, done]);
-    Atomics.wait(done, 0, 0, EXIT_MS_MAX);
+    this.post("runAndNotify", [command, parameters, done]);
+    Atomics.wait(done, 0, 0, withinMs);
   }
 
   /** `adopt` takes the result at once, so that no later message about it is missed. */
@@ -143,13 +184,14 @@ class Thread {
     this.#port.close();
   }
 
-  #receive({ number, result, error, warning, key, ...change }) {
+  #receive({ number, result, error, warning, mayRepeat, key, ...change }) {
     const call = this.#pending.get(number);
     this.#pending.delete(number);
+    this.#backgroundCalls.delete(number);
     if (error) call?.reject(error.kind ? new GarbageTruckError(error.kind, error.message, error) : error);
     else call?.resolve(result);
     (this.states.get(key) ?? this.workers.get(key))?.update(change);
-    if (warning && warning !== this.#lastWarning) emitWarning(warning);
+    if (warning && (mayRepeat || warning !== this.#lastWarning)) emitWarning(warning);
     this.#lastWarning = warning ?? this.#lastWarning;
     this.#unrefIfIdle();
   }

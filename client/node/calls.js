@@ -9,6 +9,8 @@ const { methodOf, recordOf, requestOf } = require("./api");
 const { Connection, errorOf, finalError, retryDelayMs } = require("./connection");
 const { GarbageTruckError, isDenied, isLasting } = require("./error");
 const { holderHost, userName } = require("./host");
+const { isUnanswered } = require("./outage");
+const { Postponed } = require("./postponed");
 const { shared } = require("./sharing");
 const { quotedInAscii } = require("./text");
 
@@ -18,6 +20,7 @@ const BATCH_ITEMS_MAX = 1000;
 const TURNS_MAX = 128; // further calls wait
 const UNWANTED_TICKET_MS = 60_000;
 const GRACE_WARNINGS_MAX = 128;
+const NOT_ENDED_YET = "a ticket is not ended yet, so its thing may stay until it expires";
 
 const waiting = [];
 const graceWarnings = new Set();
@@ -25,17 +28,21 @@ let turns = 0;
 let answeredAt = -Infinity;
 let timeoutMsDefault;
 let connection;
+let postponedCalls;
 let hasCredentials;
 let holder;
 
 const tell = (message) => port.postMessage(message);
-const warn = (warning) => tell({ warning });
+const warn = (warning, { mayRepeat } = {}) => tell({ warning, mayRepeat });
+const outage = () => connection.outage;
+const postponed = () => postponedCalls;
 const stream = (...parameters) => connection.stream(...parameters);
 const route = () => connection.route;
 const knowsOnBehalf = () => connection.featureLevel >= ON_BEHALF_LEVEL;
 
 function connect(options) {
   connection = new Connection(options, warn);
+  postponedCalls = new Postponed(connection.outage);
   hasCredentials = Boolean(options.token || options.tokenFile || options.tls);
   timeoutMsDefault = options.timeoutMs;
 }
@@ -134,8 +141,29 @@ async function endTicket(ticket, failures = 0) {
   try {
     await call("TemporaryService.EndTicket", { ticket });
   } catch (error) {
-    if (!failures) warn(`a ticket is not ended yet, so its thing may stay until it expires: ${error.message}`);
+    if (!failures) warn(`${NOT_ENDED_YET}: ${error.message}`);
     later(failures, (count) => endTicket(ticket, count));
+  }
+}
+
+/**
+ * As `endTicket`, with `failFast`. Without an answer the call is postponed, and the block's release then follows it.
+ * `confirmLeases` rejects while the ticket may be all that protects a thing in use.
+ */
+async function endTicketOrPostpone(ticket, confirmLeases) {
+  const end = async () => {
+    await confirmLeases();
+    await call("TemporaryService.EndTicket", { ticket }).catch((error) => {
+      if (isUnanswered(error)) throw error;
+      return endTicket(ticket); // a refusal may pass, but no release waits for that
+    });
+  };
+  try {
+    outage().admit();
+    await end();
+  } catch (error) {
+    warn(`${NOT_ENDED_YET}: ${error.message}`);
+    postponedCalls.add(end, ticket);
   }
 }
 
@@ -162,6 +190,6 @@ async function read(name, filter, timeoutMs) {
 }
 
 module.exports = {
-  acquire, call, chunks, connect, defaultHolder, endTicket, knowsOnBehalf, later, read, release, route, stream,
-  takeBack, tell, temporaryHolder, warn, withinMs,
+  acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, knowsOnBehalf, later, outage,
+  postponed, read, release, route, stream, takeBack, tell, temporaryHolder, warn, withinMs,
 };

@@ -17,6 +17,7 @@ const { Credentials } = require("./credentials");
 const { now } = require("./deadline");
 const { GarbageTruckError, isDenied } = require("./error");
 const { Members } = require("./members");
+const { Outage, isOutage } = require("./outage");
 
 const ATTEMPT_MS_MIN = 200;
 const ATTEMPT_MS_MAX = 2000;
@@ -250,6 +251,8 @@ class Connection {
   constructor(options, warn) {
     this.#options = options;
     this.#credentials = new Credentials(options, warn);
+    const probe = { ask: (turn) => this.#probe(turn), reconnect: (address) => this.#reconnect(address) };
+    this.outage = new Outage(options, probe, (text) => warn(text, { mayRepeat: true }));
     this.#endpoints = options.endpoints.map((address) => new Endpoint(address));
     this.#current = this.#endpoints[randomInt(this.#endpoints.length)];
     for (const endpoint of this.#endpoints) endpoint.use(this.#credentials.context);
@@ -293,7 +296,9 @@ class Connection {
         signal?.throwIfAborted();
         [sent, isOutdated] = [now(), endpoint.isOutdated];
         const answer = await endpoint.send(pathOf(method), bytes, this.#metadata(), until + waitMs, signal);
-        return { message: this.#messageOf(endpoint, method, answer), sent, firstSent: uncertain ?? sent };
+        const message = this.#messageOf(endpoint, method, answer);
+        if (type.fields.requestId) this.outage.noteAnswer(); // a node without a leader still answers some reads
+        return { message, sent, firstSent: uncertain ?? sent };
       } catch (failure) {
         signal?.throwIfAborted();
         const error = this.#isForeign(endpoint, failure.metadata, failures) ? noMember(endpoint) : failure;
@@ -305,11 +310,14 @@ class Connection {
           throw finalError(error, uncertain);
         }
         if (type.fields.requestId && ["", "OUTCOME_UNKNOWN"].includes(error.reason)) uncertain ??= sent;
+        this.outage.noteFailedAttempt(error);
         const count = this.#endpoints.length;
         const roundDelayMs = Math.min(attemptMs / 2, Math.max(error.retryAfterMs ?? 0, retryDelayMs(failures / count)));
         const delayMs = failures % count ? 0 : roundDelayMs;
         // After REQUEST_TOO_OLD the cluster may have forgotten the id, and a retry could be applied a second time.
         if ((isTooOld && uncertain) || performance.now() + delayMs + LAST_ATTEMPT_MS_MIN > deadline) {
+          const isBackground = attemptMs < Infinity || method.parent.name === "WorkerService";
+          this.outage.noteTimeout(error, { timeoutMs, deadline, isBackground });
           throw uncertain ? unknownAfter(error) : error;
         }
         await sleep(delayMs);
@@ -370,14 +378,39 @@ class Connection {
   }
 
   /** One attempt, which has no effect on the choice of the endpoint. */
-  async #listMembers(endpoint, until) {
+  async #listMembers(endpoint, until, consistency = "READ_CONSISTENCY_STALE") {
     const method = methodOf("ClusterService.ListMembers");
-    const bytes = encode(method.resolvedRequestType, { consistency: "READ_CONSISTENCY_STALE" });
+    const bytes = encode(method.resolvedRequestType, { consistency });
     this.#reload();
     await endpoint.connect(until);
     const { failure, response } = await endpoint.send(pathOf(method), bytes, this.#metadata(), until);
     if (failure) throw errorOfCall(failure);
     return decode(method.resolvedResponseType, response);
+  }
+
+  /**
+   * Send the node whose turn it is a read that needs a leader, and return its address if it answers or refuses.
+   * Each request gets a new channel, because an older one may be dead or waiting to reconnect.
+   */
+  async #probe(turn) {
+    const { address } = this.#endpoints[turn % this.#endpoints.length];
+    const endpoint = new Endpoint(address);
+    endpoint.use(this.#credentials.context);
+    try {
+      const until = performance.now() + CONNECT_MS_MAX;
+      const { header } = await this.#listMembers(endpoint, until, "READ_CONSISTENCY_LINEARIZABLE");
+      return follows(this.#latest, header) ? undefined : address;
+    } catch (error) {
+      return isOutage(error) ? undefined : address;
+    } finally {
+      endpoint.client.close();
+    }
+  }
+
+  /** After an outage, replace all connections, and ask the node at this address next. */
+  #reconnect(address) {
+    for (const each of this.#endpoints) each.reset();
+    this.#current = this.#endpoints.find((each) => each.address === address) ?? this.#current;
   }
 
   /** Decode an answer, or throw its error, and note what it says about the cluster. */

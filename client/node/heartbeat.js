@@ -10,7 +10,7 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
-const { acquire, call, chunks, defaultHolder, knowsOnBehalf, tell, warn, withinMs } = require("./calls");
+const { acquire, call, chunks, defaultHolder, knowsOnBehalf, outage, postponed, tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
@@ -36,6 +36,8 @@ function isFinal({ reason, metadata }) {
 class Heartbeat {
   #key;
   #resume;
+  /** Whether the client has opened it by itself, for the blocks of temporary things. */
+  #isBackground;
   #record;
   #deadline;
   #incarnation;
@@ -67,8 +69,9 @@ class Heartbeat {
     this.#wake?.();
   });
 
-  constructor(key, resume) {
+  constructor(key, resume, isBackground) {
     [this.#key, this.#resume] = [key, resume];
+    this.#isBackground = isBackground;
   }
 
   async open(request) {
@@ -91,6 +94,7 @@ class Heartbeat {
 
   async acquire(key, request, isBlock) {
     if (this.#isLost || this.#isClosing) throw sessionIsOver();
+    if (!this.#isBackground) outage().admit(request.timeoutMs);
     this.#ticket = request.ticket || this.#ticket;
     const record = await this.#change(() => this.#acquire(request, request.timeoutMs), request.timeoutMs);
     if (request.unkeep) forgetKeep(record.resource);
@@ -133,12 +137,29 @@ class Heartbeat {
     const lease = this.#held(key);
     try {
       if (this.#isLost && !this.#remainingMs && !how.keepResource) lease.unused = true; // the cluster is still away
-      else await this.release(key, how);
+      else if (how.keepResource || how.timeoutMs !== undefined) await this.release(key, how);
+      else await postponed().send(() => this.#releaseIfHeld(key, how), lease.request);
     } catch (error) {
       if (how.keepResource || !this.#outlasts(error)) throw error;
     } finally {
       lease.isBlock = false;
     }
+  }
+
+  async #releaseIfHeld(key, how) {
+    if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, how);
+  }
+
+  /** Reject unless the cluster has the leases that were taken with this ticket, and are still needed. */
+  async confirmLeasesOf(ticket) {
+    if (this.#remainingMs) return;
+    const isNeeded = (lease) => lease.request.ticket === ticket && (lease.isBlock || lease.keeping);
+    const needed = [...this.#leases.values()].filter(isNeeded);
+    if (!needed.length) return;
+    await this.beatNow().catch((error) => {
+      throw isOver(error) ? error : new GarbageTruckError("unavailable", error.message);
+    });
+    if (needed.some((lease) => lease.isLost)) throw new GarbageTruckError("lost", "the block's lease has ended");
   }
 
   /** A renewal that is in flight may have been answered before the caller's own call, so another follows it. */
@@ -161,15 +182,19 @@ class Heartbeat {
   /** Releases in flight end first, because one may be a keep. The cleanups wait for the TTL if a block is open. */
   async close() {
     this.#isClosing = true;
+    if (this.#isBackground && postponed().hasCalls) await postponed().finish(); // tickets end before their leases
     const leases = [...this.#leases.values()];
+    const isUnwanted = this.#isBackground && outage().isSuspected && !leases.some((lease) => lease.keeping);
+    if (isUnwanted) return this.abandon(); // nobody should wait for it, so it is left to expire
     const hadBlock = leases.some((lease) => lease.isBlock && !lease.releases.size && !lease.keeping);
     const releases = await Promise.allSettled(leases.flatMap((lease) => [...lease.releases, lease.keeping]));
     this.abandon();
     const isInUse = hadBlock || releases.some((each) => each.status === "rejected");
     if (isInUse && !knowsOnBehalf()) return;
     const onBehalf = isInUse || this.#leaked.size > 0 || this.#changesBegun > this.#changesEnded;
+    const close = () => call("SessionService.CloseSession", { sessionId: this.#record.id, onBehalf });
     try {
-      await this.#change(() => call("SessionService.CloseSession", { sessionId: this.#record.id, onBehalf }));
+      await postponed().send(() => this.#change(close));
     } catch (error) {
       if (!(this.#resume && isOver(error))) throw error;
     } finally {
@@ -375,6 +400,7 @@ class Heartbeat {
   }
 
   #lose(lease, lost) {
+    lease.isLost = true;
     this.#leases.delete(lease.key);
     tell({ key: lease.key, lost });
   }

@@ -37,6 +37,11 @@ export interface ConnectOptions extends CallOptions {
   tokenFile?: string;
   /** Paths of PEM files. Without `authority`, those that Node.js trusts count. */
   tls?: boolean | { authority?: string; certificate?: string; key?: string };
+  /**
+   * Once a call has waited the whole `timeoutMs` in vain, new blocks, sessions and acquires reject with "unavailable"
+   * at once, until the cluster answers again. Turn it on in a web server. Default: GARBAGETRUCK_FAIL_FAST.
+   */
+  failFast?: boolean;
 }
 
 export interface AcquireOptions extends CallOptions {
@@ -172,6 +177,11 @@ export interface NewOptions extends BlockOptions {
   suffix?: string | null;
   /** Such as 0o640, whatever the umask. By default only this user has access. */
   mode?: number | null;
+  /**
+   * If the cluster does not answer within a second, use the system's temporary folder instead. Such a block is private
+   * scratch. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file into a root.
+   */
+  fallback?: boolean;
 }
 
 export interface KeepAsOptions extends CallOptions {

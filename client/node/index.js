@@ -113,6 +113,7 @@ class Truck {
     const sessions = [...this.#thread.states.values()].filter((each) => !each.session);
     const results = await Promise.allSettled(sessions.map((each) => each.owner.close()));
     await Promise.allSettled([...this.#thread.closings, this.#thread.run("keepsRepeated")]);
+    await this.#thread.run("finishPostponed").catch(() => {});
     await this.#thread.stop("the client was closed");
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }
@@ -126,12 +127,15 @@ async function start(settings) {
   const thread = new Thread();
   const { endpoints, token, tokenFile, tls } = settings;
   thread.access = { endpoints, hasCredentials: Boolean(token || tokenFile || tls) };
+  thread.failFast = settings.failFast;
+  thread.timeoutMs = settings.timeoutMs;
   try {
     await thread.run("connect", [settings]);
   } catch (error) {
     await thread.stop(error.message);
     throw error;
   }
+  if (settings.failFast) thread.closeAtExit();
   return thread;
 }
 

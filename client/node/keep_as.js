@@ -18,6 +18,7 @@ const { setImmediate } = require("node:timers/promises");
 const { invalid } = require("./error");
 const { isOnSameMount, isWithin } = require("./mounts");
 const places = require("./places");
+const scratch = require("./scratch");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
@@ -52,7 +53,10 @@ async function keepAs(block, given, { mode, timeoutMs }) {
     throw invalid("keepAs", `${NO_BUCKET}, or keep() it where it is`);
   }
   await places.follow(typed, { refreshes: true });
-  const place = await block.leasing.inKnownRoot(await places.placeOf(await places.realName(typed)));
+  const seen = await places.placeOf(await places.realName(typed));
+  scratch.checkDestination(seen);
+  if (block.scratch) await scratch.checkKeepAs(locationOf(block.place), seen);
+  const place = await block.leasing.inKnownRoot(seen);
   const [source, destination] = [block.place, place].map(locationOf);
   if (block.renamedTo === destination && (await places.isMissing(block.place))) return;
   block.requireThing("keepAs");
@@ -165,7 +169,8 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
   for (const dir of new Set([usual, ...inRoots.filter(Boolean)])) {
     if (dir && !(await isFolderNear(dir, destination))) continue;
     // The ticket admits the copy past alarms and quotas.
-    const inner = { terms: { ...block.terms, graceMs: undefined }, leases: [], ticket: block.ticket, isKeptAs: true };
+    const terms = { ...block.terms, graceMs: undefined };
+    const inner = { terms, leases: [], scratches: [], ticket: block.ticket, isKeptAs: true };
     try {
       const make = () => leasing.make(inner, dir, { prefix: ".", isFolder: false });
       const made = await leasing.patiently(make, timeoutMs).catch((error) => {

@@ -7,9 +7,11 @@
 const { randomInt } = require("node:crypto");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
+const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
+const scratch = require("./scratch");
 const { shared } = require("./sharing");
 const { emitWarning } = require("./text");
 
@@ -38,7 +40,8 @@ class Leasing {
   #folders = new Map();
   #findFolder = shared(async (key, location, forFolders) => {
     const asked = location ? await this.inKnownRoot(await places.placeOf(location)) : undefined;
-    const folder = { ...(await this.call("FindFolder", { place: asked, forFolders })), asked };
+    const found = await this.thread.inBackground(() => this.call("FindFolder", { place: asked, forFolders }));
+    const folder = { ...found, asked };
     const foreign = await places.clusterProblem(folder.place, folder.header.clusterId);
     if (foreign) throw invalid("dir", foreign);
     if (this.#folders.size >= FOLDERS_REMEMBERED_MAX) this.#folders.clear();
@@ -125,6 +128,48 @@ class Leasing {
     emitWarning(text);
   }
 
+  /** Throw if a new block should fail fast. */
+  async admit() {
+    if (this.thread.failFast) await this.thread.run("outage", ["admit"]);
+  }
+
+  async isDown() {
+    return this.thread.failFast && this.thread.run("isDown");
+  }
+
+  /** Wait for one call of a block's entry. If the block stops waiting, the call does not keep the process alive. */
+  #step({ briefWait }, call, undo) {
+    const send = () => this.thread.inBackground(call);
+    return this.thread.wait(briefWait ? briefWait.run(send, undo) : send());
+  }
+
+  /** Give the cluster a second to lease private scratch. Returns its place, or undefined without an answer. */
+  async #leaseBriefly(block, lease, { fallsBack }) {
+    block.briefWait = new BriefWait(this.thread, fallsBack);
+    try {
+      return await lease();
+    } catch (error) {
+      if (!(error instanceof NoAnswerInTime)) throw error;
+    } finally {
+      block.briefWait = undefined;
+    }
+  }
+
+  /** As `make`, for a block with `fallback`. */
+  async makeScratch(block, dir, how) {
+    scratch.checkFolder(dir ?? "");
+    const place = await this.#leaseBriefly(block, () => this.make(block, dir, how), { fallsBack: true });
+    if (place) {
+      block.scratch = await scratch.Scratch.leased(place, block.lease, () => this.#endLeases(block));
+    } else {
+      const name = [how.prefix, drawName(), how.suffix].join("");
+      block.scratch = await scratch.Scratch.local(name, how.mode ?? undefined, how.isFolder);
+    }
+    block.scratches.push(block.scratch);
+    block.mayRename = block.endsWithScratch = Boolean(place);
+    return place ?? { root: "", path: block.scratch.path };
+  }
+
   /** Lease a new name in the folder `dir`, and make the thing. Returns its place. */
   async make(block, dir, how) {
     const location = dir ? (await places.follow(places.asTyped(dir, "dir"), { refreshes: true })).real : "";
@@ -141,11 +186,13 @@ class Leasing {
       const closed = await places.accessProblem(location, error.message, how.isFolder, this.thread.access);
       throw closed ? invalid("dir", closed) : error;
     };
-    const folder = this.#folders.get(key) ?? (await this.#findFolder(key, location, how.isFolder).catch(explain));
+    const find = () => this.#findFolder(key, location, how.isFolder).catch(explain);
+    const folder = this.#folders.get(key) ?? (await this.#step(block, find));
     return this.#makeIn(block, folder, how);
   }
 
-  async #makeIn(block, folder, { prefix, suffix, mode, isFolder }) {
+  async #makeIn(block, folder, { prefix, suffix, mode, isFolder, fallback }) {
+    if (fallback) scratch.checkFolder(folder.place.root);
     const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
     const unseen = await places.sightProblem(folder.place, asked);
     const closed = unseen && (await places.accessProblem(folder.place.root, choices, isFolder, this.thread.access));
@@ -185,22 +232,36 @@ class Leasing {
 
   /** Protect `location` and the way to it, or the thing of the block's ticket. Returns the thing's place. */
   async find(block, location) {
-    if (block.ticket) return this.#protect(block);
+    if (block.ticket) return this.admit().then(() => this.#leaseOwner(block));
     const { real, passed } = await places.follow(places.asTyped(location, "path"), { refreshes: true });
     for (const each of passed) {
       const place = await places.placeOf(each);
-      if (place.root || places.DRAWN_NAME.test(`${place.path} ${place.mount}`)) await this.#protect(block, place);
+      if (place.root || places.DRAWN_NAME.test(`${place.path} ${place.mount}`)) await this.#protect(block, each, place);
     }
-    return this.#protect(block, await places.placeOf(real));
+    return this.#protect(block, real, await places.placeOf(real));
+  }
+
+  /** Protect one place. In private scratch that needs no lease, because the scratch outlasts this block. */
+  async #protect(block, location, asked) {
+    const around = scratch.find(location, asked);
+    const lease = () => this.#leaseOwner(block, asked);
+    block.scratch = around;
+    if (!around) return this.admit().then(lease);
+    around.join();
+    block.scratches.push(around);
+    const place = around.isLeased && (await this.#leaseBriefly(block, lease, { fallsBack: false }));
+    if (place) return place;
+    Object.assign(block, { lease: null, isPart: location !== around.path, isKept: false });
+    return asked;
   }
 
   /** Lease the owner of a place, or of the ticket's thing, if it has one. */
-  async #protect(block, asked) {
+  async #leaseOwner(block, asked) {
     const { ticket } = block;
-    asked &&= await this.inKnownRoot(asked);
+    asked &&= await this.#step(block, () => this.inKnownRoot(asked));
     for (let looks = 1; ; looks++) {
       const wasMissing = asked && (await places.isMissing(asked)); // what appears later may have an owner
-      const found = await this.call("FindOwner", { place: asked, ticket });
+      const found = await this.#step(block, () => this.call("FindOwner", { place: asked, ticket }));
       const { place, resource, generation, isPart, doubt } = found;
       const location = places.locationOf(place);
       Object.assign(block, { lease: null, isPart, isKept: isPart && found.isKept });
@@ -236,21 +297,30 @@ class Leasing {
 
   async #acquire(block, resource, fields) {
     const { ttlMs, ...terms } = block.terms;
+    const request = { ...terms, ...fields, isScratch: Boolean(block.briefWait) };
     for (const isLast of [false, true]) {
-      const { opened, blocks } = this.#sessions.get(ttlMs) ?? this.#open(ttlMs, fields.ticket);
-      let session;
-      blocks.add(block);
+      let entry;
+      const open = () => {
+        entry = this.#sessions.get(ttlMs) ?? this.#open(ttlMs, fields.ticket);
+        entry.blocks.add(block);
+        return entry.opened;
+      };
       try {
-        session = await opened;
-        block.lease = await acquireIn(session, resource, { ...terms, ...fields }, true);
+        const session = await this.#step(block, open);
+        const acquire = () => acquireIn(session, resource, request, true);
+        block.lease = await this.#step(block, acquire, (late) => leave(late, {}));
         block.leases.push(block.lease);
         return;
       } catch (error) {
         const hasEnded = error.kind === "lost" || isOver(error);
-        if ((hasEnded || !session) && this.#sessions.get(ttlMs)?.opened === opened) this.#sessions.delete(ttlMs);
+        if (hasEnded) this.#forgetSession(ttlMs, entry?.opened);
         if (isLast || !hasEnded) throw error;
       }
     }
+  }
+
+  #forgetSession(ttlMs, opened) {
+    if (this.#sessions.get(ttlMs)?.opened === opened) this.#sessions.delete(ttlMs);
   }
 
   #open(ttlMs, ticket) {
@@ -260,13 +330,23 @@ class Leasing {
       opened.then((session) => session.close()).catch(() => {}); // otherwise it expires
     }
     const open = (holder) => openSession(this.thread, { holder, ttlMs, ticket, resume: true, isBackground: true });
-    const opened = this.thread.run("temporaryHolder").then(open);
+    const opened = this.thread.run("temporaryHolder").then((holder) => this.thread.inBackground(() => open(holder)));
+    opened.catch(() => this.#forgetSession(ttlMs, opened));
     return this.#sessions.set(ttlMs, { opened, blocks: new Set() }).get(ttlMs);
   }
 
-  /** End the leases of a block, except those that a keep or a loss has ended. */
+  /** End a block. The lease of scratch ends with the last block that uses it, which may be another. */
   async end(block) {
     this.blocks.delete(block);
+    try {
+      if (!block.endsWithScratch) await this.#endLeases(block);
+    } finally {
+      await Promise.all(block.scratches.splice(0).map((each) => each.leave()));
+    }
+  }
+
+  /** End the leases of a block, except those that a keep or a loss has ended. */
+  async #endLeases(block) {
     const isMoved = block.place && !block.isPart && (await places.isNameGone(block.place));
     const held = block.leases.filter((each) => each.remainingMs || each.inDoubt);
     const moved = { movedAway: isMoved, keptAs: block.isKeptAs };

@@ -2,6 +2,7 @@
 // It agrees with garbagetruck/base/mounts.py.
 "use strict";
 
+const { readFileSync } = require("node:fs");
 const fs = require("node:fs/promises");
 const path = require("node:path");
 const { shared } = require("./sharing");
@@ -22,13 +23,25 @@ function mountOfLine(line) {
   return { id, parent, device, folder, point, kind, source, isWhole };
 }
 
-const readTable = shared(async () => {
-  const text = await fs.readFile(MOUNTS, "utf8").catch((error) => {
-    if (!["ENOENT", "EACCES", "EPERM", "ERR_ACCESS_DENIED"].includes(error.code)) throw error;
-    return "";
-  });
-  return text.split("\n").filter((line) => line.includes(" - ")).map(mountOfLine);
-});
+const tableOf = (text) => text.split("\n").filter((line) => line.includes(" - ")).map(mountOfLine);
+
+function noTable(error) {
+  if (!["ENOENT", "EACCES", "EPERM", "ERR_ACCESS_DENIED"].includes(error.code)) throw error;
+  return [];
+}
+
+const readTable = shared(() => fs.readFile(MOUNTS, "utf8").then(tableOf, noTable));
+
+/** A mount point at or below the folder, if there is one. It blocks, so that it works while the process exits. */
+function mountPointWithin(folder) {
+  let table;
+  try {
+    table = tableOf(readFileSync(MOUNTS, "utf8"));
+  } catch (error) {
+    table = noTable(error);
+  }
+  return table.find(({ point }) => isWithin(point, folder))?.point;
+}
 
 /** Go down the tree of mounts as the kernel does, because a mount hides those that were below its point before. */
 function mountIn(table, file) {
@@ -73,4 +86,4 @@ async function viewsOf(file) {
   return views;
 }
 
-module.exports = { isOnSameMount, isSameFile, isWithin, nfsTest, viewsOf };
+module.exports = { isOnSameMount, isSameFile, isWithin, mountPointWithin, nfsTest, viewsOf };

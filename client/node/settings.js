@@ -8,11 +8,13 @@ const { emitWarning } = require("./text");
 
 const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TIMEOUT_MS_DEFAULT = 5000;
-const VARIABLES = ["ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY"];
+const VARIABLES = [
+  "ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY", "FAIL_FAST",
+];
 const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || isRecord(value)];
 
 function settingsOf(given, options) {
-  const rules = { ...CALL, namespace: TEXT, token: TEXT, tokenFile: TEXT, tls: TLS };
+  const rules = { ...CALL, namespace: TEXT, token: TEXT, tokenFile: TEXT, tls: TLS, failFast: FLAG };
   const variable = (name) => process.env[`GARBAGETRUCK_${name.toUpperCase()}`] || undefined;
   const files = (find) => ({ authority: find("authority"), certificate: find("certificate"), key: find("key") });
   const absolute = (file) => file && path.resolve(file);
@@ -31,7 +33,15 @@ function settingsOf(given, options) {
   if ((token || tokenFile) && !tls && !endpoints.every(isLoopback)) {
     emitWarning("the token travels unencrypted; use TLS and the nodes' TLS ports");
   }
-  return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls };
+  const failFast = options?.failFast ?? readFlag("GARBAGETRUCK_FAIL_FAST");
+  return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls, failFast };
+}
+
+function readFlag(variable) {
+  const text = process.env[variable] ?? "";
+  if (/^(1|true|yes|on)$/i.test(text.trim())) return true;
+  if (/^(|0|false|no|off)$/i.test(text.trim())) return false;
+  throw invalid(variable, `is ${JSON.stringify(text)}; write 1 or 0`);
 }
 
 module.exports = { VARIABLES, settingsOf };

@@ -9,13 +9,14 @@
 const { randomBytes } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
-const { CALL, COUNT, DURATION, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
+const { CALL, COUNT, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, TEXTS } = require("./arguments");
 const { check, checkBody, checkOptions, isRecord, msOf } = require("./arguments");
 const { GarbageTruckError, callSite, invalid, isGone, mayHaveApplied } = require("./error");
 const { keepAs, linkProblem } = require("./keep_as");
 const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd } = require("./leases");
 const { labelsOrProgram } = require("./host");
 const { BUCKET_SCHEME, isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
+const scratch = require("./scratch");
 const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
@@ -39,7 +40,7 @@ const TICKET = ["the text that `await handOver(ttl)` gave", (value) => TEXT[1](v
 const BODY = ["a function, as in `await tempDir(async (work) => …)`", FUNCTION[1]];
 const UNREF = { ref: false };
 const TERMS = { graceMs: DURATION, ttlMs: DURATION, labels: TEXTS, signal: SIGNAL };
-const NEW = { ...TERMS, prefix: AFFIX, suffix: AFFIX, mode: MODE };
+const NEW = { ...TERMS, prefix: AFFIX, suffix: AFFIX, mode: MODE, fallback: FLAG };
 
 /** A promise that knows whether the program has looked at it. `await` calls `then` of such a subclass. */
 class Watched extends Promise {
@@ -85,6 +86,13 @@ class Block {
   renamedTo;
   /** This block has made the thing, and has neither kept it nor handed it over. */
   mayRename = false;
+  /** The private scratch that the thing is, or lies in. `scratches` also has those on the way to the thing. */
+  scratch;
+  scratches = [];
+  /** Whether its lease is that of the scratch that it has made. */
+  endsWithScratch = false;
+  /** Set while private scratch is being leased. */
+  briefWait;
   #isOpen = false;
   #isAborted = false;
   #calls = [];
@@ -123,7 +131,7 @@ class Block {
         signal?.removeEventListener("abort", abort);
         Block.#aborted.unregister(this);
       }
-      if (this.endsTicket) await this.#confirmLease();
+      if (this.endsTicket && !(await this.leasing.isDown())) await this.#confirmLease();
       this.#requireAll(signal);
       if (this.endsTicket) await this.leasing.thread.run("endTicket", [this.ticket]);
     } catch (error) {
@@ -136,7 +144,9 @@ class Block {
 
   #requireAll(signal) {
     signal?.throwIfAborted();
-    if (!this.renamedTo) for (const each of this.leases) each.signal.throwIfAborted();
+    if (this.renamedTo) return;
+    for (const each of this.leases) each.signal.throwIfAborted();
+    for (const each of this.scratches) each.requireLease();
   }
 
   async #runBody(body, signal) {
@@ -194,6 +204,7 @@ class Block {
     const { lease } = this;
     const isOver = lease && !lease.remainingMs && !lease.inDoubt;
     if (lease?.lost) throw lease.signal.reason;
+    for (const each of this.scratches) each.requireLease();
     if (isOver && !this.isKept && !this.#keeping) throw invalid(method, "the block's lease was released before");
   }
 
@@ -205,6 +216,7 @@ class Block {
     const { timeoutMs } = checkOptions(options, CALL);
     const location = locationOf(this.place);
     this.requireThing("keep");
+    if (this.scratch) throw scratch.refusal("keep", "it cannot be kept where it is", "call keepAs for a file");
     if (this.isKept) return;
     const remedy = isInBucket(this.place) ? "copy it to a key outside it" : "use keepAs";
     if (this.isPart) throw invalid("keep", `${location} is a part of a leased folder; keep that, or ${remedy}`);
@@ -248,7 +260,7 @@ class Block {
     this.requireLease("keepAs");
     const isAlone = this.mayRename && (await this.leasing.isAlone(this, timeoutMs));
     this.requireLease("keepAs");
-    return isAlone;
+    return isAlone && !this.scratch?.isShared;
   }
 
   async handOver(ttl, options) {
@@ -257,6 +269,7 @@ class Block {
     const request = { ...thing, ttlMs: msOf("ttl", ttl), secret: randomBytes(SECRET_BYTES) };
     if (COUNT[1](ttl)) this.leasing.warnOnce("ttl", `handOver(${ttl}) means ${ttl / 1000} s; ${BARE_NUMBER}`);
     this.requireThing("handOver");
+    if (this.scratch) throw scratch.refusal("handOver", "it cannot be passed on", "copy it into another tempFile");
     this.#requireCaller("handOver", "no ticket is made");
     this.mayRename = false;
     const { thread } = this.leasing;
@@ -296,10 +309,11 @@ class Block {
     for (const each of this.#calls) if (each.method !== "endTicket" && !seen.has(each)) failure ??= await each.failure;
     if (!this.ticket) throw invalid("endTicket", "the block was not entered by a ticket; write `use(ticket, …)`");
     if (failure) throw invalid("endTicket", `the ticket stays open, because a call failed: ${failure.message}`);
-    await this.#confirmLease();
+    const isDown = await this.leasing.isDown(); // then the client's thread confirms the lease later
+    if (!isDown) await this.#confirmLease();
     this.#requireCaller("endTicket", "its ticket stays open");
     this.lease?.signal.throwIfAborted();
-    this.endsTicket = this.lease?.inDoubt; // then the ticket may be all that protects the thing during the block
+    this.endsTicket = !isDown && this.lease?.inDoubt; // then the ticket may be all that protects the thing for now
     if (!this.endsTicket) await this.leasing.thread.beforeClose(this.leasing.thread.run("endTicket", [this.ticket]));
   }
 }
@@ -404,7 +418,12 @@ function temporaryCalls(borrow) {
     const [named, ...others] = lacksDir ? [undefined, ...given] : given;
     const asked = optionsAndBody(others, NEW);
     const dir = named === undefined ? process.env.GARBAGETRUCK_DIR : check("dir", textOf(named), LOCATION);
-    return run(called, asked, (leasing, block) => leasing.make(block, dir, { ...asked.options, isFolder }));
+    const how = { ...asked.options, isFolder };
+    return run(called, asked, async (leasing, block) => {
+      if (how.fallback) return leasing.makeScratch(block, dir, how);
+      await leasing.admit();
+      return leasing.make(block, dir, how);
+    });
   }
 
   const tempDir = async (...given) => makeNew(tempDir, given, true);

@@ -5,7 +5,7 @@
 
 const { port } = require("node:worker_threads").workerData;
 const { acquire, call, connect, defaultHolder, read, release, temporaryHolder } = require("./calls");
-const { endTicket, takeBack } = require("./calls");
+const { endTicket, endTicketOrPostpone, outage, postponed, takeBack } = require("./calls");
 const { sessionIsOver } = require("./error");
 const { Heartbeat } = require("./heartbeat");
 const { fileBeingWritten } = require("./keep_as");
@@ -20,13 +20,22 @@ const watchers = new Map();
 const COMMANDS = {
   connect,
   call,
-  acquire,
+  acquire(request, timeoutMs) {
+    outage().admit(timeoutMs);
+    return acquire(request, timeoutMs);
+  },
   release,
   read,
   defaultHolder,
   temporaryHolder,
-  endTicket,
-  takeBack,
+  endTicket(ticket) {
+    const confirmLeases = () => Promise.all([...sessions.values()].map((each) => each.confirmLeasesOf(ticket)));
+    return outage().failFast ? endTicketOrPostpone(ticket, confirmLeases) : endTicket(ticket);
+  },
+  takeBack: (request) => postponed().send(() => takeBack(request)),
+  outage: (method, ...parameters) => outage()[method](...parameters),
+  isDown: () => outage().isDown,
+  finishPostponed: () => postponed().finish(),
   fileBeingWritten,
   noteKeep,
   noteKeepOf,
@@ -34,8 +43,9 @@ const COMMANDS = {
   notePlace,
   forgetKeep,
   keepsRepeated,
-  async open(key, request, resume) {
-    const heartbeat = new Heartbeat(key, resume);
+  async open(key, request, resume, isBackground) {
+    if (!isBackground) outage().admit(); // a block decides about that before its first call
+    const heartbeat = new Heartbeat(key, resume, isBackground);
     const known = await heartbeat.open(request);
     sessions.set(key, heartbeat);
     heartbeat.keepAlive().then(() => sessions.delete(key));
@@ -45,8 +55,9 @@ const COMMANDS = {
     if (!sessions.has(key)) throw sessionIsOver();
     return sessions.get(key)[method](...parameters);
   },
-  async closeAndNotify(keys, done) {
-    await Promise.allSettled(keys.map((key) => sessions.get(key)?.close()));
+  closeSessions: (keys) => Promise.allSettled(keys.map((key) => sessions.get(key)?.close())),
+  async runAndNotify(command, parameters, done) {
+    await COMMANDS[command](...parameters);
     Atomics.store(done, 0, 1);
     Atomics.notify(done, 0);
   },

@@ -1,0 +1,240 @@
+// Private scratch: the file or folder of a block with `fallback`. It agrees with client/temporary/scratch.py.
+//
+// It is leased in a root if the cluster answers. Otherwise it lies in the system's temporary folder, and this process
+// deletes it. Either way it lasts until its own block and every `use` of it on this thread have ended (I15), so that
+// such a `use` can do without the cluster.
+"use strict";
+
+const fs = require("node:fs");
+const os = require("node:os");
+const path = require("node:path");
+const { GarbageTruckError, invalid } = require("./error");
+const { mountPointWithin } = require("./mounts");
+const places = require("./places");
+const { emitWarning } = require("./text");
+
+/** How `run --fallback` tells its command's clients of its folder: a JSON object that says by path if it is leased. */
+const RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH";
+const OWNER_ONLY = 0o700;
+const WHOLE_TREE = { recursive: true, force: true };
+
+/** @typedef {{ root: string, path: string }} Place */
+/** @typedef {import("garbagetruck-cluster").Lease} Lease */
+
+/** @type {Map<string, Scratch>} By real path. */
+const open = new Map();
+/** @type {Set<string>} What has fallen back, and is not deleted yet. */
+const toDeleteAtExit = new Set();
+
+/** Counts the blocks that use one scratch. */
+class Scratch {
+  #blocks = 1;
+  /** @type {Lease | undefined} There is none if it has fallen back, or if `run` holds it. */
+  #lease;
+  /** Deletes or releases it. */
+  #end = async () => {};
+
+  /**
+   * @param {string} realPath
+   * @param {boolean} isLeased
+   */
+  constructor(realPath, isLeased) {
+    this.path = realPath;
+    this.isLeased = isLeased;
+  }
+
+  /**
+   * Register a thing that a block has made in a root.
+   * @param {Place} place
+   * @param {Lease} lease
+   * @param {() => Promise<void>} release
+   */
+  static async leased(place, lease, release) {
+    const made = new Scratch(await fs.promises.realpath(places.locationOf(place)), true);
+    made.#lease = lease;
+    made.#end = release;
+    open.set(made.path, made);
+    return made;
+  }
+
+  /**
+   * Make a thing in the system's temporary folder. It is deleted at the latest when the program exits.
+   * @param {string} name
+   * @param {number | undefined} mode
+   * @param {boolean} isFolder
+   */
+  static async local(name, mode, isFolder) {
+    const made = new Scratch(path.join(await fs.promises.realpath(os.tmpdir()), name), false);
+    await places.create(made.path, mode, isFolder);
+    if (toDeleteAtExit.size === 0) process.on("exit", deleteAtExit);
+    toDeleteAtExit.add(made.path);
+    made.#end = () => deleteThing(made.path);
+    open.set(made.path, made);
+    return made;
+  }
+
+  /** Whether more than one block uses it. */
+  get isShared() {
+    return this.#blocks > 1;
+  }
+
+  /** Throw the loss if the cluster may have deleted it. */
+  requireLease() {
+    this.#lease?.signal.throwIfAborted();
+  }
+
+  /** Count one more block. */
+  join() {
+    this.#blocks += 1;
+  }
+
+  /** Count one block less, and end the scratch if that was the last. */
+  async leave() {
+    this.#blocks -= 1;
+    if (this.#blocks > 0) return;
+    open.delete(this.path);
+    await this.#end();
+  }
+}
+
+/**
+ * The open scratch that is or contains this real path.
+ * A root within a scratch, as that of a test cluster under `run --fallback`, has its own rules.
+ * @param {string} location
+ * @param {Place} place
+ */
+function find(location, place) {
+  if (places.isInBucket(place)) return undefined;
+  const ofRun = readRunVariable();
+  for (const each of places.upwards(location)) {
+    if (each === place.root) break;
+    if (open.has(each)) return open.get(each);
+    // `run` outlasts this process, so it counts as a block that never ends.
+    if (each in ofRun) return new Scratch(each, ofRun[each]);
+  }
+  return undefined;
+}
+
+/** @returns {Record<string, boolean>} */
+function readRunVariable() {
+  try {
+    return { ...JSON.parse(process.env[RUN_VARIABLE] ?? "{}") };
+  } catch {
+    return {};
+  }
+}
+
+// -- Refusals ---------------------------------------------------------------------------------------------------------
+
+/**
+ * Throw if scratch cannot be made there.
+ * @param {string} location
+ */
+function checkFolder(location) {
+  if (location.startsWith(places.BUCKET_SCHEME)) {
+    throw refusal("dir", `it cannot be in the bucket ${location}`, "give a folder");
+  }
+}
+
+/**
+ * Throw unless the scratch could be copied to the destination from any mount.
+ * @param {string} source
+ * @param {Place} destination
+ */
+async function checkKeepAs(source, destination) {
+  const found = await fs.promises.stat(source).catch(() => undefined);
+  if (found?.isDirectory()) {
+    throw refusal("keepAs", "a folder of it cannot be kept", "keep its files, with `use` and keepAs");
+  }
+  if (!destination.root) {
+    throw refusal("path", `it cannot be kept as ${destination.path}, outside the roots`, "give a path in a root");
+  }
+}
+
+/**
+ * Throw for a `keepAs` into scratch that has fallen back, of which the cluster knows nothing.
+ * @param {Place} destination
+ */
+function checkDestination(destination) {
+  const location = places.locationOf(destination);
+  const around = find(location, destination);
+  if (!around || around.isLeased) return;
+  const text = `${location} would be deleted with the scratch ${around.path}; give a path outside it`;
+  throw new GarbageTruckError("refused", text, { reason: "TARGET_OVERLAPS" });
+}
+
+/**
+ * Build the error for something that would not work after a fallback, and is therefore always refused.
+ * @param {string} field
+ * @param {string} problem
+ * @param {string} remedy
+ */
+function refusal(field, problem, remedy) {
+  const rule = "a block with `fallback` is private scratch";
+  return invalid(field, `${rule}, so ${problem}; ${remedy}, or leave \`fallback\` out`);
+}
+
+// -- Deleting ---------------------------------------------------------------------------------------------------------
+
+/**
+ * Delete a thing that has fallen back. A failure is only a warning, because the block's work is done.
+ * @param {string} thing
+ */
+async function deleteThing(thing) {
+  try {
+    refuseMounts(thing);
+    await fs.promises.rm(thing, WHOLE_TREE).catch(() => deleteBlocking(thing));
+  } catch (error) {
+    emitWarning(notDeleted(thing, error));
+  }
+  toDeleteAtExit.delete(thing);
+  if (toDeleteAtExit.size === 0) process.off("exit", deleteAtExit);
+}
+
+function deleteAtExit() {
+  for (const thing of toDeleteAtExit) {
+    try {
+      refuseMounts(thing);
+      deleteBlocking(thing);
+    } catch (error) {
+      console.error(notDeleted(thing, error)); // a warning would need the event loop
+    }
+  }
+}
+
+/**
+ * @param {string} thing
+ * @param {unknown} error
+ */
+const notDeleted = (thing, error) => `${thing} could not be deleted, so delete it yourself: ${error}`;
+
+/**
+ * What is mounted in a scratch folder is not scratch.
+ * @param {string} thing
+ */
+function refuseMounts(thing) {
+  const point = mountPointWithin(thing);
+  if (point) throw new Error(`something is mounted at ${point}`);
+}
+
+/** @param {string} thing */
+function deleteBlocking(thing) {
+  makeWritable(thing);
+  fs.rmSync(thing, WHOLE_TREE);
+}
+
+/**
+ * Open a folder and those below it to their owner. Tools such as Go leave read-only ones. No link is followed.
+ * @param {string} folder
+ */
+function makeWritable(folder) {
+  try {
+    if (!fs.lstatSync(folder).isDirectory()) return;
+    fs.chmodSync(folder, OWNER_ONLY);
+    for (const name of fs.readdirSync(folder)) makeWritable(path.join(folder, name));
+  } catch {
+    // The deletion then says what is wrong.
+  }
+}
+
+module.exports = { Scratch, checkDestination, checkFolder, checkKeepAs, find, refusal };
