@@ -26,6 +26,7 @@ from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, note
 from garbagetruck.client import Listing, Page, Story, Tls, Truck, World, connect, errors, real_world
 from garbagetruck.client.calls import leases
+from garbagetruck.client.connection import outage
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.client.records.overview import Grant
@@ -49,6 +50,8 @@ class Notes(logging.Handler):
 leases.logger.addHandler(logging.NullHandler())  # the commands say the same in the command line's terms
 leases.grace_logger.addHandler(Notes("Warning: "))
 lock_logger.addHandler(Notes("Warning: "))
+outage.fallback_logger.addHandler(Notes("Warning: "))
+outage.logger.addHandler(logging.NullHandler())  # its advice is for servers
 
 PAGE_ITEMS_MAX = 1_000
 """How many items the API gives in one page."""
@@ -165,6 +168,7 @@ def client_of(invocation: Invocation, world: World | None = None) -> Truck:
             token=_token(invocation),
             tls=any(files) and Tls(*files),
             world=world,
+            fail_fast=False,  # the variable is meant for the server that `run` or `lease exec` starts
         )
     except ValueError as error:
         fail(error, Exit.USAGE)

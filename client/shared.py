@@ -27,7 +27,16 @@ from garbagetruck.client.temporary.leasing import Leasing
 
 VARIABLES = tuple(
     f"GARBAGETRUCK_{name}"
-    for name in ("ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY")
+    for name in (
+        "ENDPOINTS",
+        "NAMESPACE",
+        "TOKEN",
+        "TOKEN_FILE",
+        "TLS_AUTHORITY",
+        "TLS_CERTIFICATE",
+        "TLS_KEY",
+        "FAIL_FAST",
+    )
 )
 REOPEN_AFTER_S = 2.0
 REOPEN_AFTER_S_MIN = 0.3
@@ -82,6 +91,7 @@ class SharedClient(TemporaryCalls):
     def _close_for_now(self) -> None:
         timer, self._reopening = self._reopening, None
         self.close_idle()
+        PROCESS.stop_unused_probes()
         if timer is not None and timer.is_alive():
             timer.cancel()
             timer.join(JOIN_S_MAX)

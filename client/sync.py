@@ -396,9 +396,17 @@ def connect_sync(
     world: World | None = None,
     token: Token | None = None,
     tls: Tls | bool | None = None,
+    fail_fast: bool | None = None,
 ) -> SyncTruck:
     """As `connect`, for use with `with` and without an event loop."""
     truck = connect(
-        endpoints, namespace=namespace, timeout=timeout, prefer_leader=prefer_leader, world=world, token=token, tls=tls
+        endpoints,
+        namespace=namespace,
+        timeout=timeout,
+        prefer_leader=prefer_leader,
+        world=world,
+        token=token,
+        tls=tls,
+        fail_fast=fail_fast,
     )
     return SyncTruck(Portal(), truck)

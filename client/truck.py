@@ -26,6 +26,7 @@ from garbagetruck.client.connection import (
 from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, hiding, seconds
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import addresses_of
+from garbagetruck.client.connection.outage import Outage, read_fail_fast, shared_outage
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
@@ -78,6 +79,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             return
         try:
             if connection.is_open and self.leasing.has_sessions:
+                await connection.run(connection.postponed.finish())  # its releases leave sessions idle
                 await connection.run(self.leasing.close_idle())
         finally:
             await connection.__aexit__(kind, error, traceback)
@@ -313,6 +315,7 @@ def connect(
     world: World | None = None,
     token: Token | None = None,
     tls: Tls | bool | None = None,
+    fail_fast: bool | None = None,
 ) -> Truck:
     """A client for the cluster behind `"host:port,host:port"`. Use it with `async with`, or `await` and `close` it.
 
@@ -321,6 +324,8 @@ def connect(
     `prefer_leader`: send calls to the leader, which saves a hop, and watches to a follower. `world`: another clock.
     `token`: the token, or the `Path` of its file. `tls`: the files, or True for the system's authorities. Both default
     to the command line's variables; `token=""` and `tls=False` ignore those.
+    `fail_fast`: once a call has waited the whole `timeout` in vain, new blocks, sessions and acquires raise
+    `Unavailable` at once, until the cluster answers again. Turn it on in a web server. Default: GARBAGETRUCK_FAIL_FAST.
 
     Raises `ValueError` for a malformed endpoint or token, or an unusable TLS file. While the token's file is unusable,
     calls go without a token. Connecting itself happens with the first call.
@@ -331,8 +336,16 @@ def connect(
             endpoints, token, tls = redirects[0](), "", False
         namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
     credentials = Credentials(token=token, tls=tls)
-    connection = Connection(addresses_of(endpoints), world or real_world(), credentials, prefer_leader=prefer_leader)
-    return Truck(Caller(connection, namespace, seconds(timeout, "timeout")))
+    addresses = addresses_of(endpoints)
+    timeout_s = seconds(timeout, "timeout")
+    fail_fast = read_fail_fast(fail_fast)
+    world = world or real_world()
+    if world.own_thread:
+        outage = shared_outage((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)
+    else:
+        outage = Outage(timeout_s, fail_fast=fail_fast)
+    connection = Connection(addresses, world, credentials, prefer_leader=prefer_leader, outage=outage)
+    return Truck(Caller(connection, namespace, timeout_s))
 
 
 def _require_same_events(former: Incarnation, incarnation: Incarnation) -> None:

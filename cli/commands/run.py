@@ -27,6 +27,10 @@ def run(  # typer reads flags from parameters
     ttl: Annotated[int, duration(help="After a crash, the folder's lease ends within this time.")] = "10s",  # type: ignore[assignment]  # typer parses defaults, too
     grace: Grace = None,
     label: Labels = None,
+    fallback: Annotated[
+        bool,
+        typer.Option("--fallback", help="If the cluster does not answer, use the system's temporary folder."),
+    ] = False,
 ) -> None:
     """Run COMMAND with a temporary folder as its TMPDIR.
 
@@ -41,4 +45,5 @@ def run(  # typer reads flags from parameters
     parent = (os.environ.get("GARBAGETRUCK_DIR") or None) if dir is None else dir
     grace_s = None if grace is None else grace / 1_000
     labels = read_labels(label) or program_labels(argv[0])
-    raise typer.Exit(run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=labels))
+    code = run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=labels, fallback=fallback)
+    raise typer.Exit(code)

@@ -24,7 +24,7 @@ SIGN_OF_LIFE_S = 0.5
 
 
 @dataclass
-class LeasedCommand(WrappedCommand):
+class LeasedCommand(WrappedCommand[Lease]):
     """A command under a lease without a session."""
 
     keep_resource: bool = False

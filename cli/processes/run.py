@@ -31,7 +31,7 @@ from garbagetruck.cli.processes.run_warnings import Warnings
 from garbagetruck.cli.processes.wrapped_command import SAME_SIGNAL_S, Receiver, SignalState, WrappedCommand
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
-from garbagetruck.client.temporary import places
+from garbagetruck.client.temporary import places, scratch
 
 LOOK_S_MIN, LOOK_S_MAX = 0.2, 60.0
 """Between two looks for another user's process. The time doubles, because a server changes its user early."""
@@ -75,7 +75,7 @@ def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | Non
 
 
 @dataclass
-class FolderCommand(WrappedCommand):
+class FolderCommand(WrappedCommand[Lease | None]):
     """One command with one folder."""
 
     _was_interrupted: bool = False
@@ -86,26 +86,26 @@ class FolderCommand(WrappedCommand):
         for number in os.read(pipe, select.PIPE_BUF):
             self._on_signal(number, Receiver.PARENT)
 
-    async def make_folder(self, parent: str | None, **terms: Any) -> Lease:
+    async def make_folder(self, parent: str | None, *, fallback: bool = False, **terms: Any) -> Lease | None:
+        """Return the folder's lease, or None if it has fallen back."""
+        self._fallback = fallback
         self._parent = None if parent is None else places.resolved(parent, "dir")
-        if self._parent and self._parent.startswith(BUCKET_SCHEME):
+        if self._parent and self._parent.startswith(BUCKET_SCHEME) and not fallback:
             found = await self.truck.leasing.find_folder(places.place_of(self._parent), for_folders=True)
             local = ", ".join(each for each in found.choices.split(", ") if not each.startswith(BUCKET_SCHEME))
             raise invalid("dir", f"{parent} is in a bucket, and TMPDIR is a folder; you may use: {local or 'none'}")
-        self._block = self.truck.temp_dir(self._parent, **terms)
+        self._block = self.truck.temp_dir(self._parent, fallback=fallback, **terms)
         try:
             folder = await self._block.__aenter__()
         except OSError as error:
             raise invalid("dir", f"{error.filename} cannot be made: {error.strerror}; check its folder") from error
         self._warnings = Warnings(folder.path)
         self._warnings.before_start(self.argv)
-        assert folder.lease is not None
         return folder.lease
 
     @override
-    async def _run_under(self, lease: Lease) -> int:
+    async def _run_under(self, lease: Lease | None) -> int:
         self._in_foreground = _has_terminal()
-        self._lost = lease.lost
         looking = asyncio.create_task(self._look_for_other_users())
         try:
             code = await self._run_command(lease, NO_DEADLINE_MS)
@@ -135,16 +135,21 @@ class FolderCommand(WrappedCommand):
             pause_s = min(2 * pause_s, LOOK_S_MAX)
 
     @override
-    def _own_variables(self, lease: Lease) -> dict[str, str]:
+    def _own_variables(self, lease: Lease | None) -> dict[str, str]:
         variables = dict.fromkeys(("TMPDIR", "TMP", "TEMP"), str(self._block))
-        return variables | ({"GARBAGETRUCK_DIR": self._parent} if self._parent else {})
+        if self._parent:
+            variables["GARBAGETRUCK_DIR"] = self._parent
+        if self._fallback:
+            variables |= scratch.run_variables(self._block.path, is_leased=lease is not None)
+        return variables
 
     @override
     def _on_start(self, command: Command) -> None:
         os.setsid()  # only now, because the command has to inherit the job's group
         super()._on_start(command)
-        self._watching = asyncio.create_task(self._lost.wait())  # it ends with the loop
-        self._watching.add_done_callback(lambda _: self._lose(self._lost.reason))
+        if lease := self._block.lease:
+            self._watching = asyncio.create_task(lease.lost.wait())  # it ends with the loop
+            self._watching.add_done_callback(lambda _: self._lose(lease.lost.reason))
 
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:

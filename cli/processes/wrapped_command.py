@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Generic, Self, TypeVar
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, TOKEN_VARIABLE, Invocation
@@ -32,6 +32,9 @@ from garbagetruck.cli.processes.guarded import Command, started, without_credent
 from garbagetruck.cli.processes.guardian import NOT_EXECUTABLE, NOT_FOUND, SIGNAL_BASE, GuardianReport, Order
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.lease import NOT_RENEWED
+
+LeaseT = TypeVar("LeaseT", bound=Lease | None)
+"""`run --fallback` may have no lease."""
 
 SAME_SIGNAL_S = 0.2
 """Copies of a signal that reach different processes within this time are one signal. It is passed on afterwards."""
@@ -71,7 +74,7 @@ class SignalState:
 
 
 @dataclass
-class WrappedCommand(ABC):
+class WrappedCommand(ABC, Generic[LeaseT]):
     """One command under one lease. For the main thread, where signals arrive; `run` is called once."""
 
     truck: Truck
@@ -92,7 +95,7 @@ class WrappedCommand(ABC):
         self._first_signal: asyncio.Future[int] = asyncio.Future()
         self._copies: defaultdict[int, Counter[Receiver]] = defaultdict(Counter)
 
-    async def run(self, acquire: Awaitable[Lease]) -> int:
+    async def run(self, acquire: Awaitable[LeaseT]) -> int:
         """Acquire the lease, run the command, and return the exit code. Raises the errors of `acquire`."""
         loop, handled = asyncio.get_running_loop(), guardian.PASSED_ON - guardian.FAULTS - IGNORED_BY_PYTHON
         for number in handled:
@@ -116,11 +119,11 @@ class WrappedCommand(ABC):
                 loop.remove_signal_handler(number)
 
     @abstractmethod
-    async def _run_under(self, lease: Lease) -> int:
+    async def _run_under(self, lease: LeaseT) -> int:
         """Hold the lease during `_run_command`, and release it."""
 
     @abstractmethod
-    def _own_variables(self, lease: Lease) -> dict[str, str]: ...
+    def _own_variables(self, lease: LeaseT) -> dict[str, str]: ...
 
     @abstractmethod
     def _on_exit(self, command: Command, returncode: int) -> None:
@@ -140,10 +143,11 @@ class WrappedCommand(ABC):
             "GARBAGETRUCK_NAMESPACE": self.invocation.namespace,
         }
 
-    async def _run_command(self, lease: Lease, deadline_ms: int, patience_ms: int = 0) -> int:
+    async def _run_command(self, lease: LeaseT, deadline_ms: int, patience_ms: int = 0) -> int:
         if self._first_signal.done():
             return SIGNAL_BASE + self._first_signal.result()
-        self._resource = lease.resource
+        if lease is not None:
+            self._resource = lease.resource
         times = (deadline_ms, patience_ms, round(self.kill_after_s * 1_000))
         signals = (self.inherited.ignored, self.inherited.blocked)
         try:
@@ -156,12 +160,13 @@ class WrappedCommand(ABC):
                 self._on_start(command)
                 code = await self._follow(command, is_patient=bool(patience_ms))
         except OSError as error:
-            note(f"Error: {self.argv[0]} cannot be started: {error.strerror}; the lease is released")
+            sequel = "" if lease is None else "; the lease is released"
+            note(f"Error: {self.argv[0]} cannot be started: {error.strerror}{sequel}")
             return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
         finally:
             self._command = None
         if self._loss:
-            note(f"Error: the lease on {lease.resource} was lost before the command ended: {self._loss}")
+            note(f"Error: the lease on {self._resource} was lost before the command ended: {self._loss}")
             return Exit.PRECONDITION
         return code
 

@@ -108,6 +108,7 @@ class Leases(ShortTracebacks):
         `SessionEnded`, `SessionNotFound`, `HolderMismatch`, `QuotaExceeded`, `InvalidArgument`, `NamespaceNotFound`;
         `Unavailable`, `OutcomeUnknown`.
         """
+        self._caller.connection.outage.admit(timeout)
         if not holder and not session_id:
             holder = await self._acquiring_holder(timeout)
         item = _item(
@@ -143,6 +144,7 @@ class Leases(ShortTracebacks):
 
         `request_id`: makes a repetition of the whole call, with the same requests, harmless; drawn when empty.
         """
+        self._caller.connection.outage.admit(timeout)
         results: list[Lease | GarbageTruckError] = []
         for start, items in batches(await self._with_holders(requests, timeout)):
             answer = await self._calls.acquire_many(

@@ -25,6 +25,7 @@ from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.connection.failures import (
+    OUT_OF_SERVICE,
     error_of_call,
     error_of_status,
     is_repeatable,
@@ -33,7 +34,10 @@ from garbagetruck.client.connection.failures import (
     not_sent,
 )
 from garbagetruck.client.connection.members import Members
+from garbagetruck.client.connection.outage import BriefWait, Outage
 from garbagetruck.client.connection.portal import Leave, Portal
+from garbagetruck.client.connection.postponed import Postponed
+from garbagetruck.client.connection.probe import Probe
 from garbagetruck.client.connection.process import is_forked, may_wait, refuse_if_forked
 from garbagetruck.client.errors import (
     DeadlineExceeded,
@@ -191,6 +195,9 @@ class LatestIncarnation:
         """Whether it is of another cluster than the one that answered first."""
         return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
 
+    def precludes_answer(self, response: object) -> bool:
+        return self.precludes(incarnation_of_answer(response))
+
     def precludes(self, incarnation: Incarnation) -> bool:
         """Return whether a later incarnation has answered before. Otherwise remember this one."""
         if self._incarnation.follows(incarnation):
@@ -257,9 +264,6 @@ REQUEST_TOO_OLD comes from a node that is catching up and stamps requests with a
 other nodes may not hit. An empty reason comes from the transport or a proxy.
 """
 
-OUT_OF_SERVICE = frozenset({"NOT_LEADER", "NO_LEADER", "NO_QUORUM", "DRAINING", "STARTING", "OUTCOME_UNKNOWN", ""})
-"""Reasons for which a new connection to the same address may help. To a busy cluster it would only add load."""
-
 BY_GRANTS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
 """Each node has its own grants file, so another one may accept the next call."""
 
@@ -295,7 +299,13 @@ class Connection:
     """Calls whichever node answers. Its state, and all state built on it, changes only inside `run`."""
 
     def __init__(
-        self, addresses: Sequence[str], world: World, credentials: Credentials, *, prefer_leader: bool
+        self,
+        addresses: Sequence[str],
+        world: World,
+        credentials: Credentials,
+        *,
+        prefer_leader: bool,
+        outage: Outage | None = None,
     ) -> None:
         refuse_if_forked()
         self._addresses = addresses
@@ -317,6 +327,9 @@ class Connection:
         self.closers: set[Callable[[], Awaitable[object]]] = set()
         """What has to end before the connection does: open sessions, their releases under way, and workers."""
         self.observer = observer_of(addresses) if world.own_thread else Observer()
+        self.outage = outage or Outage()
+        self.postponed = Postponed(self.outage, self._portal)
+        self._probe = Probe(self._endpoints, credentials, self.incarnation.precludes_answer)
 
     @property
     def access(self) -> tuple[str, bool]:
@@ -333,6 +346,7 @@ class Connection:
         async def open_endpoints() -> None:
             self.is_closing = False
             self._endpoints.open()
+            self.outage.add_client(self._probe)
             if self.members.known.addresses:  # the given nodes may be gone by now
                 self.members.start()
 
@@ -359,9 +373,11 @@ class Connection:
     async def _close(self) -> None:
         self.is_closing = True
         try:
+            await self.postponed.finish()
             await asyncio.gather(*(close() for close in self.closers.copy()))
         finally:
             try:
+                await self.outage.remove_client(self._probe)
                 await self.members.close()
             finally:
                 await self._endpoints.close()
@@ -380,6 +396,10 @@ class Connection:
     @property
     def is_open(self) -> bool:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
+
+    def brief_wait(self, *, falls_back: bool = False) -> BriefWait:
+        """Begin the time that a block with `fallback` gives the cluster."""
+        return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:
         """Do something on the client's thread, where it goes on while the program's loop is blocked."""
@@ -470,7 +490,10 @@ class Connection:
             with _errors_without_channels():
                 attempts: Attempts[ResponseT]
                 async with Attempts(uncertain_ns) as attempts:
-                    return await self._retry(select, request, attempts, timeout_s, mutates=mutates, renews=renews)
+                    reply = await self._retry(select, request, attempts, timeout_s, mutates=mutates, renews=renews)
+            if mutates:  # a node without a leader still answers some reads
+                self.outage.note_answer()
+            return reply
 
         return await self.run(send())
 
@@ -518,6 +541,7 @@ class Connection:
                     self._endpoints.failed(endpoint)  # the next call, which may be a heartbeat, asks another
                 raise final_error(self._explained(error), unknown=unknown) from failure
             errors[endpoint.address] = _error_of_node(errors.pop(endpoint.address, None), error)
+            self.outage.note_failed_attempt(error)
             failures += 1
             delay_s = self._move_on(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
@@ -525,9 +549,10 @@ class Connection:
             await asyncio.sleep(delay_s)
             remaining_s = deadline - loop.time()
         late = await attempts.rest(deadline - loop.time())
-        if late is not None and not self.incarnation.precludes(incarnation_of_answer(late[0])):
+        if late is not None and not self.incarnation.precludes_answer(late[0]):
             return _reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
+        self.outage.note_timeout(last, timeout_s, deadline, renews=renews)
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
     def _may_leave(self, endpoint: Endpoint) -> bool:
@@ -659,7 +684,8 @@ class Connection:
         deadline = loop.time() + within_s
         check: Any = endpoint.channel.unary_unary("/grpc.health.v1.Health/Check")
         try:
-            await check(b"", timeout=grpc_timeout(within_s))
+            async with self._probe.connecting():
+                await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
             if is_repeatable(failure):
                 raise not_connected(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure

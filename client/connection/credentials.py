@@ -78,6 +78,11 @@ class Credentials:
         self._read_tls()
 
     @property
+    def sources(self) -> tuple[object, ...]:
+        """The token or its file, and the TLS files. Clients with equal sources are treated alike by the cluster."""
+        return self._token, self.uses_tls, *(self._files or {}).values()
+
+    @property
     def uses_tls(self) -> bool:
         return self._files is not None
 

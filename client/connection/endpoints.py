@@ -190,6 +190,12 @@ class Endpoints:
         return self._at(self._current)
 
     @property
+    def addresses(self) -> list[str]:
+        """The given and the learned addresses. As every use of an endpoint does, it notices changed credentials."""
+        known = [self._at(position).address for position in range(len(self._endpoints))]
+        return known or list(self._addresses)
+
+    @property
     def connected(self) -> list[Endpoint]:
         return [each for each in self._endpoints if each.is_connected()]
 
@@ -313,6 +319,12 @@ class Endpoints:
         if now_ns - self._unavailable_ns.setdefault(endpoint.address, now_ns) >= RECONNECT_NS * len(self._endpoints):
             self._unavailable_ns[endpoint.address] = now_ns
             self._endpoints[self._endpoints.index(endpoint)] = self.make(endpoint.address)
+
+    def reconnect(self, address: str) -> None:
+        """After an outage, replace all channels, and ask the node at this address next."""
+        self._endpoints = [self.make(each.address) for each in self._endpoints]
+        if found := self.find(address):
+            self._current = self._endpoints.index(found)
 
     def prefer(self, address: str) -> None:
         """Ask this node next, unless it failed lately. Credentials never follow such a hint to a new address."""

@@ -22,6 +22,13 @@ NEVER_CONNECTED = "failed to connect to all addresses"
 BROKEN_STREAM = re.compile("RST_STREAM|^Stream removed")
 """How gRPC's message reads when a proxy reset the call, as nginx does when it loses the node."""
 
+OUT_OF_SERVICE = frozenset({"NOT_LEADER", "NO_LEADER", "NO_QUORUM", "DRAINING", "STARTING", "OUTCOME_UNKNOWN", ""})
+"""Reasons for which a new connection to the same address may help. To a busy cluster it would only add load."""
+
+NO_ANSWER = (errors.Unavailable, errors.OutcomeUnknown, errors.DeadlineExceeded)
+RETRIED_REFUSALS = frozenset({"HANDLER_DISABLED", "OWNER_UNKNOWN", "RATE_LIMITED"})
+"""Reasons with which a working cluster says no. They come as `Unavailable`, because they may pass."""
+
 _CODE_NAMES = {number: name for name, number in code_pb2.Code.items()}
 
 
@@ -64,6 +71,17 @@ def code_of(error: "grpc.aio.AioRpcError") -> "grpc.StatusCode":
 def is_repeatable(failure: "grpc.aio.AioRpcError") -> bool:
     """Whether the same message may be sent again."""
     return code_of(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
+
+
+def is_outage(error: errors.GarbageTruckError) -> bool:
+    """Whether the error says that a node is unreachable, or that no leader decides."""
+    is_out_of_service = error.reason in OUT_OF_SERVICE or error.reason == "DEADLINE_NOT_SEALED"
+    return isinstance(error, NO_ANSWER) and is_out_of_service
+
+
+def is_unanswered(error: errors.GarbageTruckError) -> bool:
+    """Whether the cluster has said neither yes nor no, because of an outage or because it is overloaded."""
+    return isinstance(error, NO_ANSWER) and error.reason not in RETRIED_REFUSALS
 
 
 def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:

@@ -14,6 +14,7 @@ import selectors
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from itertools import takewhile
@@ -169,6 +170,8 @@ class _Process:
         self.thread: ClientThread | None = None
         self.exits: set[object] = set()
         """The exits of blocks that were sent, and have not ended."""
+        self.probe_stoppers: set[Callable[[], None]] = set()
+        """Each stops the probe of an outage, unless an open client needs it."""
         self.connects_until_s = 0.0
         """Until when a client that has closed may still be connecting."""
         self.fork_waited_s = float("-inf")
@@ -206,11 +209,18 @@ class _Process:
         while not is_forked() and self.exits and may_wait() and monotonic_s() < until_s:
             time.sleep(POLL_S)
 
+    def stop_unused_probes(self) -> None:
+        """Call it before a fork or an exit. A program that has closed its clients expects gRPC to have stopped."""
+        if not is_forked() and may_wait():
+            for stop in self.probe_stoppers.copy():
+                stop()
+
     def _watch_forks(self) -> None:
         """Begins with the first connection, since an import must change nothing."""
         if not self._watches_forks:
             self._watches_forks = True
             at_fork(ForkStep.CONNECTIONS, before=self._before_fork, in_parent=self._after_fork, in_child=is_forked)
+            atexit.register(self.stop_unused_probes)
             atexit.register(self.wait_for_exits)  # also, a child that was forked from C may not have found out yet
 
     def _before_fork(self) -> None:
@@ -219,6 +229,7 @@ class _Process:
         if self.refusal:
             return
         self.wait_for_exits()
+        self.stop_unused_probes()
         if self.portals and not fork_handlers_are_off():
             logger.warning("forking while connected: gRPC's fork handlers may crash the child; set %s=0", SETTING)
         if self._closed_since_fork and not self.portals:

@@ -15,15 +15,14 @@ from typing_extensions import override
 
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, on_client_thread
+from garbagetruck.client.connection.failures import NO_ANSWER
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
-    DeadlineExceeded,
     GarbageTruckError,
     OutcomeUnknown,
     SessionEnded,
     SessionLost,
-    Unavailable,
 )
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import logger_of
@@ -33,7 +32,6 @@ from garbagetruck.client.session.state import Phase, SessionState
 from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
 from garbagetruck.v1.temporary_pb2 import Place
 
-NO_ANSWER = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 KEEP_RETRY_S_MAX = 1.0
 
 logger = logger_of("holdings")
@@ -75,6 +73,8 @@ class Holdings:
 
     async def _acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         self._require_session()
+        if not tracked.is_admitted:
+            self._caller.connection.outage.admit(timeout)
         if tracked.asked.request_id:
             await self._registration.acquire(tracked, timeout)
         else:  # a cancellation lets the call finish, so that its lease can be released by id
@@ -171,7 +171,7 @@ class Holdings:
         was_lost = lease.lost.is_set()
         keeps = keep_resource and error is None and not was_lost
         try:
-            await (self.release(tracked, None, keep_resource=True) if keeps else self._let_go(tracked))
+            await (self.release(tracked, None, keep_resource=True) if keeps else self._let_go_soon(tracked))
         except GarbageTruckError as failure:
             if error is not None:
                 error.add_note(f"the lease on {lease.resource!r} could not be released: {failure.message}")
@@ -183,6 +183,20 @@ class Holdings:
             tracked.in_block = False
         if was_lost and error is None:
             raise lease.loss()
+
+    async def _let_go_soon(self, tracked: TrackedLease) -> None:
+        """Release a block's lease now, or after an outage for which the program does not want to wait."""
+        if tracked.lease.lost.is_given_back:
+            return
+        connection = self._caller.connection
+        wait = connection.brief_wait() if tracked.is_scratch else None
+        await connection.postponed.send(partial(self._let_go, tracked), ticket=tracked.asked.ticket, wait=wait)
+
+    def leave_to_heartbeat(self, tracked: TrackedLease) -> None:
+        """End a block without waiting, and have the next heartbeat release its lease. Any thread may call it."""
+        tracked.in_block = False
+        tracked.note(Event.RELEASE_LEFT)
+        self._state.hurry()
 
     async def _let_go(self, tracked: TrackedLease) -> None:
         """Release a block's lease without keep. If that fails, a heartbeat repeats it."""
@@ -240,6 +254,16 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
     def abandon(self) -> None:
         """Give up a block whose body will not run. Any thread may call it."""
         self._holdings.abandon(self._tracked)
+
+    def leave_to_heartbeat(self) -> None:
+        """End the block without waiting. Any thread may call it."""
+        self._holdings.leave_to_heartbeat(self._tracked)
+
+    def note_admitted(self) -> None:
+        self._tracked.is_admitted = True
+
+    def note_scratch(self) -> None:
+        self._tracked.is_scratch = True
 
     def note_place(self, place: Place) -> None:
         self._tracked.place = place

@@ -8,6 +8,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from types import TracebackType
 from typing import Literal, Self
 
@@ -16,6 +17,7 @@ from typing_extensions import override
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.client.calls.leases import Leases, One, lease_id_of
 from garbagetruck.client.connection.caller import Caller, Openable, hiding, on_client_thread
+from garbagetruck.client.connection.failures import NO_ANSWER
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.errors import (
     GarbageTruckError,
@@ -30,7 +32,7 @@ from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration, LeaseRequest
 from garbagetruck.client.records.translate import cleanups_of
 from garbagetruck.client.session.heartbeat import keep_alive
-from garbagetruck.client.session.holdings import NO_ANSWER, Block, Holdings
+from garbagetruck.client.session.holdings import Block, Holdings
 from garbagetruck.client.session.registration import Registration
 from garbagetruck.client.session.state import Phase, SessionState, Step
 from garbagetruck.client.session.tracked_lease import Event, TrackedLease, Wish
@@ -52,6 +54,7 @@ logger = logger_of("session")
     "note_ticket",
     "owe",
     "skip",
+    "start",
 )
 class Session(Openable):
     """A holder's heartbeat. `async with` opens it and closes it; in between it renews itself."""
@@ -202,7 +205,9 @@ class Session(Openable):
 
     def block(self, asked: LeaseRequest) -> Block:
         """As `lease`, for the blocks of temporary things."""
-        return Block(self._caller, self._holdings, asked, keep_resource=False)
+        block = Block(self._caller, self._holdings, asked, keep_resource=False)
+        block.note_admitted()
+        return block
 
     def owe(self, call: Callable[[float], Awaitable[object]]) -> None:
         """Have heartbeats repeat a call until it succeeds. It takes its timeout."""
@@ -226,6 +231,11 @@ class Session(Openable):
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
+        self._caller.connection.outage.admit()
+        return await self.start()
+
+    async def start(self) -> Self:
+        """Open it even if the cluster is known to be down. A keep may need a session for its copy."""
         assert self._heartbeat is None, "a session is entered once"
         try:
             await self._open()
@@ -288,7 +298,8 @@ class Session(Openable):
                 await self._stop()
             try:
                 if not is_lost:
-                    await self._registration.close(self._caller.timeout_s, is_busy=is_acquiring)
+                    close = partial(self._registration.close, self._caller.timeout_s, is_busy=is_acquiring)
+                    await self._caller.connection.postponed.send(close)
             except NO_ANSWER as error:
                 if not self._state.resumes:
                     raise

@@ -70,6 +70,10 @@ class TrackedLease:
     """Set when the acquire is answered."""
     incarnation: Incarnation = UNKNOWN_INCARNATION
     """The latest one that is known to have the lease."""
+    is_admitted: bool = False
+    """Its acquire never fails fast. The block of a temporary thing decides about that before its first call."""
+    is_scratch: bool = False
+    """Its block has `fallback`, and so waits only briefly for the release."""
 
     def note(self, event: Event) -> None:
         self.wish = WISHES[event].get(self.wish, self.wish)

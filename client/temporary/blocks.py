@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -26,7 +26,8 @@ from typing_extensions import override
 
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
-from garbagetruck.client.connection.caller import seconds
+from garbagetruck.client.connection.caller import build_message, seconds
+from garbagetruck.client.connection.outage import BriefWait, NoAnswerInTime
 from garbagetruck.client.connection.portal import CANNOT_WAIT
 from garbagetruck.client.connection.process import is_forked, may_wait
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
@@ -50,11 +51,12 @@ from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
-from garbagetruck.client.temporary import places, results
+from garbagetruck.client.temporary import places, results, scratch
 from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_loop
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
+from garbagetruck.client.temporary.scratch import Scratch
 from garbagetruck.v1.temporary_pb2 import Place
 
 T = TypeVar("T")
@@ -104,6 +106,8 @@ class Held:
     is_kept_part: bool = False
     block: Block | None = None
     lock: Lock | None = None
+    scratch: Scratch | None = None
+    """The private scratch that the place is, or lies in."""
 
 
 class AsyncTemporary(Protocol):
@@ -131,11 +135,15 @@ class Temporary(ShortTracebacks, ABC):
     _leasing: Leasing
     _session: Session
     _takes_over = _is_kept_as = False
+    _brief_wait: BriefWait | None = None
+    """Set while private scratch is being leased."""
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
         self._borrow, self._terms, self._ticket = borrow, terms, ""
         self._held: list[Held] = []
         """The thing is last. Before it are the folders with a link that leads to it."""
+        self._scratches: list[Scratch] = []
+        """Those that count this block as a user."""
         self._calls = Calls()
         self._is_async = self._is_open = False
 
@@ -158,7 +166,7 @@ class Temporary(ShortTracebacks, ABC):
 
     @property
     def lease(self) -> Lease | None:
-        """The block's lease, with `lost` and `fencing_token`. None for a permanent thing."""
+        """The block's lease, with `lost` and `fencing_token`. None for a permanent thing, and after a fallback."""
         return blocks[-1].lease if (blocks := self._blocks()) else None
 
     def _blocks(self) -> list[Block]:
@@ -208,7 +216,11 @@ class Temporary(ShortTracebacks, ABC):
 
     @property
     def _may_rename(self) -> bool:
-        return isinstance(self, New) and not any(each.method in {"keep", "hand_over"} for each in self._calls)
+        if not isinstance(self, New):
+            return False
+        if own := self._held[-1].scratch:
+            return not own.is_shared
+        return not any(each.method in {"keep", "hand_over"} for each in self._calls)
 
     def _bucket_place(self) -> Place:
         if not places.is_in_bucket(place := self._entered_place()):
@@ -225,6 +237,8 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_thing("keep")
         with self._calls.add("keep") as call:
+            if self._held[-1].scratch:
+                raise scratch.refusal("keep", "it cannot be kept where it is", "call keep_as for a file")
             if self._held[-1].is_part and not self._is_kept:
                 remedy = "copy it to a key outside it" if places.is_in_bucket(self._entered_place()) else "use keep_as"
                 raise invalid("keep", f"{self} is a part of a leased folder; keep that, or {remedy}")
@@ -294,7 +308,11 @@ class Temporary(ShortTracebacks, ABC):
         return Path(typed)
 
     async def _keep_as(self, call: Call, typed: Path, mode: int | None, timeout: float | None) -> None:
-        destination = await self._in_known_root(places.place_of_name(typed))
+        destination = places.place_of_name(typed)
+        scratch.check_destination(destination)
+        if self._held[-1].scratch:
+            scratch.check_keep_as(self.path, destination)
+        destination = await self._in_known_root(destination)
         if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
             return
         self._require_thing("keep_as")
@@ -365,6 +383,8 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_thing("hand_over")
         with self._calls.add("hand_over") as call:
+            if self._held[-1].scratch:
+                raise scratch.refusal("hand_over", "it cannot be passed on", "copy it into another temp_file")
             ttl_ms = milliseconds(ttl, "ttl")
         return cast("str", self._call(call, partial(self._hand_over, ttl_ms, timeout)))
 
@@ -436,18 +456,44 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _end_ticket(self) -> None:
         """The block has done its work, so no failure but the loss of its lease is its own."""
-        end = partial(self._leasing.end_ticket, self._ticket)
+        outage = self._leasing.caller.connection.outage
+        if outage.is_down:
+            if self._block is not None and self._block.lease.lost.is_set():
+                raise self._block.lease.loss()
+            self._end_ticket_later()
+            return
         if not await self._confirm_lease(None):  # the ticket may be all that protects the thing
-            self._session.owe(end)
+            self._end_ticket_later()
             return
         try:
-            await end()
-        except (GarbageTruckError, asyncio.CancelledError) as failure:
-            if self._block is not None:  # the ticket of a permanent thing may just expire
-                logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
-                self._session.owe(end)
-            if isinstance(failure, asyncio.CancelledError):
-                raise
+            await self._leasing.end_ticket(self._ticket)
+        except GarbageTruckError:
+            self._end_ticket_later()
+        except asyncio.CancelledError:
+            self._end_ticket_later()
+            raise
+
+    def _end_ticket_later(self) -> None:
+        connection = self._leasing.caller.connection
+        if self._block is not None:  # the ticket of a permanent thing may just expire
+            logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
+        if connection.outage.fail_fast:
+            connection.postponed.add(self._end_postponed_ticket, ticket=self._ticket)
+        else:
+            self._leave_ticket_to_heartbeat()
+
+    async def _end_postponed_ticket(self) -> None:
+        needs_lease = self._block is not None and (self._is_open or self._session.is_keeping)
+        if needs_lease and not await self._confirm_lease(None):
+            raise Unavailable("the ticket may still be all that protects its thing")
+        try:
+            await self._leasing.end_ticket(self._ticket)
+        except Refused:
+            self._leave_ticket_to_heartbeat()
+
+    def _leave_ticket_to_heartbeat(self) -> None:
+        if self._block is not None:
+            self._session.owe(partial(self._leasing.end_ticket, self._ticket))
 
     # -- What the methods share ----------------------------------------------------------------------------------------
 
@@ -467,6 +513,8 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open(method)
         if self._block is not None and self._block.lease.lost.is_set():
             raise self._block.lease.loss()
+        for each in self._scratches:
+            each.require_lease()
 
     async def _confirm_lease(self, timeout: float | None) -> bool:
         """Ask the cluster about a lease in doubt, and return whether that doubt is over. Raises if it is lost."""
@@ -496,9 +544,11 @@ class Temporary(ShortTracebacks, ABC):
 
         return run() if self._is_awaited() else _finish(run())
 
-    async def _run(self, work: Awaitable[T]) -> T:
+    async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Do something on the client's thread."""
         connection = self._leasing.caller.connection
+        if self._brief_wait:
+            work = self._brief_wait.run(work)
         return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
 
     async def _in_known_root(self, place: Place) -> Place:
@@ -545,18 +595,34 @@ class Temporary(ShortTracebacks, ABC):
             await self._begin()
             self._is_open = True
         except BaseException as error:
-            self._unlock(error)
-            for block in self._blocks():
-                block.abandon()
+            self._abandon(self._held, error)
             self._held.clear()
             self._leasing.blocks.discard(self)
+            for each in self._leave_scratches():
+                each.end()
             raise
 
-    def _unlock(self, error: BaseException | None) -> None:
-        """Call it before the release, so that the cleanup does not meet the lock."""
-        for each in self._held:
-            if each.lock:
-                each.lock.release(is_exit=isinstance(error, SystemExit))
+    def _abandon(self, unused: list[Held], error: BaseException) -> None:
+        _unlock(unused, error)
+        for each in unused:
+            if each.block:
+                each.block.abandon()
+
+    async def _lease_briefly(self, lease: Callable[[], Awaitable[None]], *, falls_back: bool) -> bool:
+        """Give the cluster a second to lease private scratch, and return whether it did."""
+        held_before = len(self._held)
+        self._brief_wait = self._leasing.caller.connection.brief_wait(falls_back=falls_back)
+        try:
+            await lease()
+        except NoAnswerInTime as error:
+            self._abandon(self._held[held_before:], error)
+            del self._held[held_before:]
+            return False
+        finally:
+            self._brief_wait = None
+        if self._block:
+            self._block.note_scratch()
+        return True
 
     def _lies_in_open_block(self, location: str) -> bool:
         """Whether another block of this client relies on a lease of this thing, or of a folder above it."""
@@ -576,8 +642,28 @@ class Temporary(ShortTracebacks, ABC):
         held.lock = places.lock(held.place, is_part=held.is_part)
 
     async def _exit(self, error: BaseException | None) -> None:
+        if not self._scratches:
+            await self._end_leases(error)
+            return
+        used = self._scratches
+        unused = self._leave_scratches()
+        try:
+            await self._end_leases(error)
+            if error is None and not (self._calls.renamed_to or is_forked()):
+                for each in used:
+                    each.require_lease()
+        finally:
+            await scratch.end_all(unused, on_thread=self._is_awaited())
+
+    def _leave_scratches(self) -> list[Scratch]:
+        """Stop counting as their user, and return those that this block has to end."""
+        left = self._scratches
+        self._scratches = []
+        return [each for each in left if each.leave()]
+
+    async def _end_leases(self, error: BaseException | None) -> None:
         was_open, self._is_open = self._is_open, False
-        self._unlock(error)
+        _unlock(self._held, error)
         connection = self._leasing.caller.connection
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
@@ -616,7 +702,7 @@ class Temporary(ShortTracebacks, ABC):
                     await self._end_ticket()
             if self._block and find(Stage.FAILED | Stage.REPEATED, "hand_over"):
                 with suppress(GarbageTruckError):  # the program may end before a heartbeat takes that ticket back
-                    await self._session.beat_now(TAKE_BACK_S)
+                    await self._leasing.caller.connection.postponed.send(partial(self._session.beat_now, TAKE_BACK_S))
 
         return end
 
@@ -632,6 +718,13 @@ class Temporary(ShortTracebacks, ABC):
                     raise
             finally:
                 self._leasing.blocks.discard(self)
+
+
+def _unlock(held: list[Held], error: BaseException | None) -> None:
+    """Call it before the release, so that the cleanup does not meet the lock."""
+    for each in held:
+        if each.lock:
+            each.lock.release(is_exit=isinstance(error, SystemExit))
 
 
 async def _leave_all(blocks: list[Block], error: BaseException | None) -> None:
@@ -655,9 +748,12 @@ class New(Temporary):
         suffix: str | None,
         mode: int | None,
         is_folder: bool,
+        fallback: bool = False,
     ) -> None:
         super().__init__(borrow, terms)
         _check_mode(mode)
+        _check_flag("fallback", fallback)
+        self._fallback = fallback
         self._folder = (os.environ.get("GARBAGETRUCK_DIR") or None) if folder is None else folder
         self._affixes = (_affix("prefix", prefix), _affix("suffix", suffix))
         self._mode, self._is_folder = mode, is_folder
@@ -665,6 +761,40 @@ class New(Temporary):
     @override
     async def _begin(self) -> None:
         location = "" if self._folder is None else places.resolved(self._folder, "dir")
+        if self._fallback:
+            await self._begin_scratch(location)
+            return
+        if not self._is_kept_as:  # the copy of a `keep_as` saves finished work, so it waits
+            self._leasing.caller.connection.outage.admit()
+        await self._make_in_root(location)
+
+    async def _begin_scratch(self, location: str) -> None:
+        scratch.check_folder(location)
+        if await self._lease_briefly(partial(self._make_in_root, location), falls_back=True):
+            held = self._held[-1]
+            assert held.block is not None
+            made = Scratch.leased(self.path, held.block, held.lock)
+        else:
+            made = Scratch.local(self._draw_name(), self._mode, is_folder=self._is_folder)
+        self._scratches.append(made)
+        if not made.is_leased:
+            self._held.append(Held(build_message("", Place, path=made.path)))
+        self._held[-1].scratch = made
+
+    @override
+    def _leave_scratches(self) -> list[Scratch]:
+        unused = super()._leave_scratches()
+        if not self._blocks():
+            return unused
+        if not unused:  # a `use` in another task or thread goes on, and ends the lease after that
+            self._held[-1] = replace(self._held[-1], block=None, lock=None)
+        return []
+
+    def _draw_name(self) -> str:
+        drawn = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
+        return f"gt0{drawn}".join(self._affixes)
+
+    async def _make_in_root(self, location: str) -> None:
         key = (location, self._is_folder, hasattr(os, "geteuid") and os.geteuid())
         if (known := self._leasing.folders.get(key)) is not None and not places.sight_problem(known.found.place):
             with suppress(InvalidArgument, PermissionDenied, TargetOverlaps):  # a new answer may differ, or say why
@@ -694,8 +824,9 @@ class New(Temporary):
         found, access = folder.found, self._leasing.caller.connection.access
         if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner, access=access):
             raise invalid("dir", problem)
-        drawn = base64.b32encode(self._leasing.caller.world.new_secret(10)).decode().lower()[:13]
-        name = f"gt0{drawn}".join(self._affixes) + ("/" if found.name_parameter == "prefix" else "")
+        if self._fallback:
+            scratch.check_folder(found.place.root)
+        name = self._draw_name() + ("/" if found.name_parameter == "prefix" else "")
         parameters, place = dict(found.cleanup.parameters), Place()
         place.CopyFrom(found.place)
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
@@ -724,12 +855,30 @@ class Existing(Temporary):
 
     @override
     async def _begin(self) -> None:
-        if not self._ticket:
-            for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
-                await self._protect(passed)
-        await self._protect(None if self._ticket else places.place_of(places.resolved(self._location, "path")))
+        if self._ticket:
+            self._leasing.caller.connection.outage.admit()
+            await self._lease_owner(None)
+            return
+        for passed in places.places_on_the_way(places.as_typed(self._location, "path")):
+            await self._protect(places.location_of(passed), passed)
+        location = places.resolved(self._location, "path")
+        await self._protect(location, places.place_of(location))
 
-    async def _protect(self, asked: Place | None) -> None:
+    async def _protect(self, location: str, asked: Place) -> None:
+        """Protect one place. In private scratch that needs no lease, because the scratch outlasts this block."""
+        around = scratch.find(location, asked)
+        if around is None or not around.join():
+            self._leasing.caller.connection.outage.admit()
+            await self._lease_owner(asked)
+            return
+        self._scratches.append(around)
+        is_leased = around.is_leased and await self._lease_briefly(partial(self._lease_owner, asked), falls_back=False)
+        if not is_leased:
+            around.require_lease()
+            self._held.append(Held(asked, is_part=location != around.path))
+        self._held[-1].scratch = around
+
+    async def _lease_owner(self, asked: Place | None) -> None:
         """Lease the owner of a place, or of the ticket's thing, if it has one."""
         passed, asked = len(self._held), asked and await self._in_known_root(asked)
         for looks_left in reversed(range(LOOK_UPS_MAX)):
@@ -772,6 +921,11 @@ def _affix(field: str, text: object) -> str:
     if not isinstance(text, str) or "/" in text or os.sep in text or CONTROL.search(text):
         raise invalid(field, f"is {text!r}; give a plain text without slashes, and name folders in `dir`")
     return text
+
+
+def _check_flag(field: str, flag: object) -> None:
+    if not isinstance(flag, bool):
+        raise invalid(field, f"is {flag!r}; write True or False")
 
 
 def _check_mode(mode: object) -> None:

@@ -25,6 +25,7 @@ class TemporaryCalls(ShortTracebacks, ABC):
         grace: Duration | None = None,
         ttl: Duration = TTL_S_DEFAULT,
         labels: Mapping[str, str] = NOTHING,
+        fallback: bool = False,
     ) -> Temporary:
         """A new folder, which is deleted after the block, also if this process is killed. In a bucket, a new prefix.
 
@@ -32,11 +33,22 @@ class TemporaryCalls(ShortTracebacks, ABC):
         else the default root. `mode`: by default only this user has access. `grace`: how long it stays after its last
         use. `ttl`: how long this process may be silent before it counts as dead.
 
+        `fallback`: if the cluster does not answer within a second, use the system's temporary folder instead.
+        Such a block is private scratch. It refuses `keep`, `hand_over` and a bucket, and its `keep_as` only takes a
+        file into a root.
+
         Entering raises `InvalidArgument` or `TargetOverlaps` for a `dir` in which it could not be cleaned, before
         anything is written. Leaving raises `LeaseLost` if it may have been deleted meanwhile.
         """
         return New(
-            self._borrow, Terms(grace, ttl, labels), dir, prefix=prefix, suffix=suffix, mode=mode, is_folder=True
+            self._borrow,
+            Terms(grace, ttl, labels),
+            dir,
+            prefix=prefix,
+            suffix=suffix,
+            mode=mode,
+            is_folder=True,
+            fallback=fallback,
         )
 
     def temp_file(
@@ -49,10 +61,13 @@ class TemporaryCalls(ShortTracebacks, ABC):
         grace: Duration | None = None,
         ttl: Duration = TTL_S_DEFAULT,
         labels: Mapping[str, str] = NOTHING,
+        fallback: bool = False,
     ) -> Temporary:
         """As `temp_dir`, for a new, empty file. In a bucket it is a new key, and you write the object."""
         terms = Terms(grace, ttl, labels)
-        return New(self._borrow, terms, dir, prefix=prefix, suffix=suffix, mode=mode, is_folder=False)
+        return New(
+            self._borrow, terms, dir, prefix=prefix, suffix=suffix, mode=mode, is_folder=False, fallback=fallback
+        )
 
     def use(
         self,

@@ -16,6 +16,7 @@ from garbagetruck.client.calls.keeps import PASSING, Kept
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
+from garbagetruck.client.connection.failures import NO_ANSWER
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     FeatureNotBuilt,
@@ -35,7 +36,7 @@ from garbagetruck.client.lease import Lease
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import LeaseRequest
 from garbagetruck.client.session import Session
-from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, NO_ANSWER, Block, read_failure
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block, read_failure
 from garbagetruck.client.temporary import places
 from garbagetruck.client.world import own_holder
 from garbagetruck.v1.temporary_pb2 import (
@@ -291,7 +292,7 @@ class Leasing:
         await self.close_idle(spared=IDLE_SESSIONS_MAX)
         session = Session(self.caller, self._leases, holder=await self._holder(), ttl=ttl_s, resume=True)
         session.note_ticket(ticket)
-        self._sessions[ttl_s] = await session
+        self._sessions[ttl_s] = await session.start()
 
     async def _holder(self) -> str:
         usual = await self.caller.default_holder(None)
@@ -301,6 +302,9 @@ class Leasing:
         """Close the sessions without leases, except for the `spared` oldest."""
         idle = [ttl_s for ttl_s, each in self._sessions.items() if each.is_idle][spared:]
         closing = [self._sessions.pop(ttl_s) for ttl_s in idle]
+        if self.caller.connection.outage.is_suspected:  # nobody should wait for them, so they are left to expire
+            await asyncio.gather(*(each.crash("it was closed during an outage") for each in closing))
+            return
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):
                 await asyncio.gather(*(each.close() for each in closing), return_exceptions=True)

@@ -49,7 +49,7 @@ NOT_FOR_USERS = {
     "abandon",
 }
 NOT_FOR_USERS |= {"beat_now", "crash", "is_beating", "skip"}  # for an observer
-NOT_FOR_USERS |= {"block", "is_idle", "is_keeping", "note_ticket", "keeps", "owe"}  # for temporary things
+NOT_FOR_USERS |= {"block", "is_idle", "is_keeping", "note_ticket", "keeps", "owe", "start"}  # for temporary things
 
 
 @pytest.fixture
