@@ -6,6 +6,9 @@ from dataclasses import dataclass, field
 from itertools import permutations, product
 from typing import NamedTuple
 
+UNANSWERED = {"no_answer", "no_request", "outage"}
+"""The faults under which no write is answered. They last for one step."""
+
 
 class Outcome(NamedTuple):
     calls: tuple[str, ...]
@@ -20,6 +23,8 @@ class Outcome(NamedTuple):
     """Whether the thing is still on the disk, whole, when all cleanups are done."""
     has_result: bool
     """Whether the destination of `keep_as` has the thing's content, and is kept. Otherwise it is as before."""
+    has_fallen_back: bool = False
+    """Whether the thing was made in the system's temporary folder."""
 
 
 class Error(Exception):
@@ -42,11 +47,13 @@ class Block:
     done: set[str] = field(default_factory=set)
     tickets_made: int = 0
     is_there: bool = True
-    is_lost = is_renamed = has_result = is_promised = has_reader = False
+    is_lost = is_renamed = has_result = is_promised = has_reader = has_fallen_back = False
     was_there = None
 
     def __post_init__(self):
-        self.is_own, self.is_folder = self.entry.startswith("new"), self.entry.endswith("dir")
+        self.is_scratch = self.entry.startswith("scratch")
+        self.is_own = self.entry.startswith("new") or self.is_scratch
+        self.is_folder = self.entry.endswith("dir")
         self.is_kept, self.is_tracked = self.entry.endswith("kept"), self.entry != "use_untracked"
         self.takes_over = self.entry.startswith("take_over")
         self.by_ticket = self.has_ticket = self.takes_over or self.entry == "use_ticket"
@@ -61,22 +68,26 @@ class Block:
     def write(self, *, is_new_lease=False):
         """A call that changes the cluster. An alarm refuses new leases, unless a ticket protects the thing (I12)."""
         refuse("storage_low", is_new_lease and "alarm" in self.faults and (self.is_kept or not self.has_ticket))
-        refuse("unanswered", self.faults & {"no_answer", "no_request"})
+        refuse("unanswered", self.faults & UNANSWERED)
 
     # -- The steps -----------------------------------------------------------------------------------------------------
 
     def enter(self):
         refuse("gone", not self.is_there)
+        if self.is_scratch and self.faults & UNANSWERED:
+            self.has_fallen_back = True
+            return
+        self.is_there = not self.is_own
+        refuse("failed_fast", "outage" in self.faults)
         if self.has_lease:
-            self.is_there = not self.is_own
             self.write(is_new_lease=True)
-            self.is_there = True
+        self.is_there = True
 
     def keep(self):
         """I15: it goes on when its caller has stopped waiting. In Python, only a keep through a lease does."""
-        refuse("invalid", self.is_renamed or self.entry == "use_part")
+        refuse("invalid", self.is_renamed or self.is_scratch or self.entry == "use_part")
         refuse("lost", self.is_lost)
-        self.is_kept |= self.has_lease or self.client == "node" or "no_request" not in self.faults
+        self.is_kept |= self.has_lease or self.client == "node" or not self.faults & {"no_request", "outage"}
         self.is_promised = True
         if "keep" not in self.done:
             self.write()
@@ -87,11 +98,13 @@ class Block:
         refuse("invalid", destination == "bucket" or (self.is_renamed and destination != "free"))
         if self.is_renamed:
             return
+        refuse("invalid", self.is_scratch and (destination == "mount" or (self.is_folder and self.is_there)))
         refuse("lost", self.is_lost)
         refuse("missing", not self.is_there)
         refuse("invalid", destination == "mount")
         refuse("exists" if self.is_folder else "is_folder", destination == "folder")
-        is_alone = self.is_own and not (self.is_promised or self.has_reader)
+        has_made_lease = self.is_own and not self.has_fallen_back and self.entry != "scratch_part"
+        is_alone = has_made_lease and not (self.is_promised or self.has_reader)
         refuse("invalid", self.is_folder and not is_alone)
         refuse("target_in_use", destination == "leased")
         refuse("target_overlaps", destination == "within")
@@ -100,7 +113,7 @@ class Block:
 
     def hand_over(self):
         """I15: a ticket that the program never got does not stay."""
-        refuse("invalid", self.is_renamed)
+        refuse("invalid", self.is_renamed or self.is_scratch)
         self.is_promised = True
         refuse("lost", self.is_lost)
         refuse("storage_low", "alarm" in self.faults)
@@ -152,7 +165,8 @@ class Block:
         tickets = ("entered",) * self.has_ticket + ("made",) * self.tickets_made
         claims = ("kept",) if self.is_kept else tickets if self.is_tracked else ()
         is_spared = self.is_claimed or "restore" in self.faults  # I9
-        return Outcome(tuple(said), end, self.was_there, claims, self.is_there and is_spared, self.has_result)
+        is_there = self.is_there and is_spared
+        return Outcome(tuple(said), end, self.was_there, claims, is_there, self.has_result, self.has_fallen_back)
 
 
 def outcomes(row):
@@ -169,7 +183,7 @@ def _in_turn(row, thrown):
     block, said = Block(row.enter, row.client), []
     try:
         for step, name in enumerate(("enter", *row.calls, "leave")):
-            block.faults -= {"no_answer", "no_request"}
+            block.faults -= UNANSWERED
             if step == row.at:
                 block.strike(row.fault, is_entered=step > 0)
             if name == "enter":

@@ -1,25 +1,51 @@
 // Acts out rows in Node.js, all at once. stage.py has the protocol.
 import fs from "node:fs";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "garbagetruck-cluster";
 
 const lines = createInterface(process.stdin)[Symbol.asyncIterator]();
 const given = JSON.parse((await lines.next()).value);
 const trucks = {};
 for (const [grant, token] of Object.entries(given.tokens)) {
-  trucks[grant] = await connect(given.endpoints, { token, timeoutMs: 30_000 });
+  trucks[grant] = await connect(given.endpoints, { token, timeoutMs: 30_000, failFast: given.fail_fast });
 }
 const tell = (said) => (console.log(JSON.stringify(said)), lines.next());
-const nameOf = (error) => (console.error(error.message), error.reason || error.kind || error.code || error.message);
+const hasFailedFast = (error) => error.message.includes("(failFast)");
+const nameOf = (error) => {
+  console.error(error.message);
+  return hasFailedFast(error) ? "failed_fast" : error.reason || error.kind || error.code || error.message;
+};
 const saidBy = (call) => call.then(() => "ok", nameOf);
-const gates = [0, 1].map(() => {
+const gates = [true, false].map((isDown) => {
   let [missing, open] = [given.rows.length];
   const opened = new Promise((resolve) => (open = resolve));
-  return () => (--missing || open(tell(null)), opened);
+  return () => (--missing || open(passGate(isDown)), opened);
 });
 
+async function passGate(isDown) {
+  await tell(null);
+  for (const truck of given.fail_fast ? Object.values(trucks) : []) {
+    const failsFast = () => truck.acquire("copies/none", { ttlMs: 10_000, existing: true }).catch(hasFailedFast);
+    while ((await failsFast()) !== isDown) await sleep(50);
+  }
+}
+
+async function enter(row, body) {
+  const truck = trucks[row.grant];
+  const method = row.function.replace(/_(.)/, (_, letter) => letter.toUpperCase());
+  const terms = { ttlMs: given.ttl_s * 1000 };
+  if (!row.enter.startsWith("scratch")) return truck[method](row.argument, terms, body);
+  const inScratch = (thing) => {
+    // With so many rows at once, a working cluster may need more than a second.
+    if (!thing.lease && row.unanswered_at !== 0) return "again";
+    return row.enter === "scratch_part" ? truck.use(`${thing}/file`, terms, body) : body(thing);
+  };
+  while ((await truck[method](row.argument, { ...terms, fallback: true }, inScratch)) === "again") await sleep(200);
+}
+
 function begin(thing, name, row, step) {
-  const isStruck = row.fault.startsWith("no_") && step === row.at;
+  const isStruck = step === row.unanswered_at;
   const limit = isStruck ? { timeoutMs: name === "keep" ? 100 : 30_000 } : {};
   if (name === "keep") return thing.keep(limit);
   if (name === "hand_over") return thing.handOver("2h", limit);
@@ -51,8 +77,7 @@ async function play(row) {
     if (row.leave === "raises") throw new Error("raised");
   };
   await reach(0);
-  const method = row.function.replace(/_(.)/, (_, letter) => letter.toUpperCase());
-  seen.end = await saidBy(trucks[row.grant][method](row.argument, { ttlMs: given.ttl_s * 1000 }, body));
+  seen.end = await saidBy(enter(row, body));
   seen.calls = await Promise.all(seen.calls);
   await reach(Infinity);
   return seen;

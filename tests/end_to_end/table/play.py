@@ -6,6 +6,7 @@ import json
 import shutil
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 
@@ -13,14 +14,36 @@ import garbagetruck
 
 GIVEN = json.loads(input())
 TRUCKS = {
-    grant: garbagetruck.connect_sync(GIVEN["endpoints"], token=token, timeout=30).open()
+    grant: garbagetruck.connect_sync(GIVEN["endpoints"], token=token, timeout=30, fail_fast=GIVEN["fail_fast"]).open()
     for grant, token in GIVEN["tokens"].items()
 }
-GATE = threading.Barrier(len(GIVEN["rows"]), lambda: (print("null", flush=True), input()))
+IS_DOWN_AFTER_GATE = iter((True, False))
+
+
+def pass_gate():
+    print("null", flush=True)
+    input()
+    is_down = next(IS_DOWN_AFTER_GATE)
+    for truck in TRUCKS.values():
+        while GIVEN["fail_fast"] and fails_fast(truck) != is_down:
+            time.sleep(0.05)
+
+
+def fails_fast(truck):
+    try:
+        truck.acquire("copies/none", ttl=10, existing=True)
+    except garbagetruck.GarbageTruckError as error:
+        return "(fail_fast)" in error.message
+    return False
+
+
+GATE = threading.Barrier(len(GIVEN["rows"]), pass_gate)
 
 
 def name_of(error):
     print(error, file=sys.stderr)
+    if "(fail_fast)" in str(error):
+        return "failed_fast"
     return getattr(error, "reason", "") or type(error).__name__
 
 
@@ -34,7 +57,7 @@ async def said_by(call):
 
 def begin(thing, name, row, step=0):
     """Without a timeout, a keep would wait until the fault is over. One by a lease waits for all of it."""
-    is_struck = row["fault"].startswith("no_") and step == row["at"]
+    is_struck = step == row["unanswered_at"]
     limit = {"timeout": 0.1 if name == "keep" and thing.lease else 30} if is_struck else {}
     calls = {
         "keep": lambda: thing.keep(**limit),
@@ -53,6 +76,23 @@ def caught(*call):
     return said_by(result) if inspect.isawaitable(result) else asyncio.sleep(0, "ok")
 
 
+async def enter(stack, row):
+    truck = TRUCKS[row["grant"]]
+
+    async def entered(function, argument, **options):
+        made = getattr(truck, function)(argument, ttl=GIVEN["ttl_s"], **options)
+        return stack.enter_context(made) if row["client"] == "with" else await stack.enter_async_context(made)
+
+    if not row["enter"].startswith("scratch"):
+        return await entered(row["function"], row["argument"])
+    while True:
+        thing = await entered(row["function"], row["argument"], fallback=True)
+        if thing.lease or row["unanswered_at"] == 0:
+            return await entered("use", thing / "file") if row["enter"] == "scratch_part" else thing
+        await stack.aclose()  # with so many rows at once, a working cluster may need more than a second
+        await asyncio.sleep(0.2)
+
+
 async def play(row):
     seen, passed, background = {"calls": [], "path": "", "was_there": None}, [], []
 
@@ -64,8 +104,7 @@ async def play(row):
     async def block():
         reach(0)
         async with AsyncExitStack() as stack:
-            made = getattr(TRUCKS[row["grant"]], row["function"])(row["argument"], ttl=GIVEN["ttl_s"])
-            thing = stack.enter_context(made) if row["client"] == "with" else await stack.enter_async_context(made)
+            thing = await enter(stack, row)
             seen["path"] = str(thing)
             content = thing / "file" if row["enter"].endswith("dir") else thing.path
             if row["function"].startswith("temp"):

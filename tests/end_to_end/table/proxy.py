@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import grpc
 from google.protobuf import symbol_database
+from google.rpc import code_pb2, error_details_pb2, status_pb2
 
 WRITES = {"Acquire", "BatchAcquire", "Release", "BatchRelease", "Keep", "HandOver", "EndTicket"}
 
@@ -38,6 +39,8 @@ class Proxy(grpc.GenericRpcHandler):
     def service(self, details):
         def forward(request, context):
             key = details.method.rpartition("/")[2] in WRITES and _request_id(details.method, request)
+            if self.fault == "outage":
+                self._lack_leader(context)
             if self.fault == "cut" or (key and self.fault == "no_request"):
                 self._lose(key, context)
             loses = key and (self.fault == "no_answer" or (self.fault == "lost_answer" and key not in self.struck))
@@ -50,6 +53,15 @@ class Proxy(grpc.GenericRpcHandler):
                 context.abort(error.code(), error.details())
 
         return grpc.unary_stream_rpc_method_handler(forward)
+
+    def _lack_leader(self, context):
+        """The advised delay is beyond every deadline, so the client gives up as if it had waited for that."""
+        self.struck.add("outage")
+        status = status_pb2.Status(code=code_pb2.UNAVAILABLE, message="there is no leader")
+        status.details.add().Pack(error_details_pb2.ErrorInfo(domain="garbagetruck", reason="NO_LEADER"))
+        status.details.add().Pack(error_details_pb2.RetryInfo(retry_delay={"seconds": 60}))
+        context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
+        context.abort(grpc.StatusCode.UNAVAILABLE, status.message)
 
     def _lose(self, key, context):
         self.struck.add(key)

@@ -7,6 +7,9 @@ CLIENTS = ("with", "async with", "node")
 ENTRIES = {
     "new_file": "temp_file",
     "new_dir": "temp_dir",
+    "scratch_file": "temp_file with fallback",
+    "scratch_dir": "temp_dir with fallback",
+    "scratch_part": "use of a file in the program's own temp_dir with fallback",
     "use_path": "use of a file whose maker is still in its block",
     "use_part": "use of a file in a folder whose maker is still in its block",
     "use_kept": "use of a kept file",
@@ -25,6 +28,7 @@ FAULTS = {
     "lost_answer": "The cluster carries out each write of the step, but its first answer is lost.",
     "no_answer": "The cluster carries out the step's writes, but no answer arrives in time.",
     "no_request": "None of the step's writes arrives in time.",
+    "outage": "The cluster has no leader during the step. The client knows that, and has fail_fast.",
     "expiry": "The program was cut off until its session expired. No cleanup has run meanwhile.",
     "loss": "The same, but whatever had no other lease has been deleted.",
     "others_leave": "The maker leaves its block, and another receiver of the same message ends the ticket.",

@@ -15,7 +15,7 @@ import garbagetruck
 from garbagetruck.client import ResourceState
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.apps import Program
-from tests.end_to_end.table.model import Outcome, outcomes
+from tests.end_to_end.table.model import UNANSWERED, Outcome, outcomes
 from tests.end_to_end.table.proxy import Proxy
 from tests.integration.temporary.support import Node
 from tests.programs import program
@@ -29,7 +29,7 @@ KINDS = {
     "missing": ("ENOENT", "FileNotFoundError"),
     "exists": ("EEXIST", "FileExistsError"),
     "is_folder": ("EISDIR", "IsADirectoryError"),
-    "unanswered": ("OUTCOME_UNKNOWN", "OutcomeUnknown", "outcome-unknown"),
+    "unanswered": ("OUTCOME_UNKNOWN", "OutcomeUnknown", "outcome-unknown", "NO_LEADER"),
 }
 """The model's kinds of error that the clients spell differently. The others are the API's reasons."""
 TICKETS = {3_600: "entered", 7_200: "made"}
@@ -41,6 +41,8 @@ class Stage:
     def __init__(self, folder, node_project):
         self._node, self._node_project = Node(folder.resolve()), node_project
         self._running, self._others, self._proxy = ExitStack(), ExitStack(), Proxy(self._node.api)
+        self._system_folder = self._node.folder / "tmp"
+        self._system_folder.mkdir()
 
     def play(self, rows):
         """Returns what did not end as the model says. The rows have the same fault."""
@@ -53,7 +55,7 @@ class Stage:
                 given = [self._prepare(row, self._node.files / str(number)) for number, row in enumerate(rows)]
                 if fault == "restore":
                     (self._node.folder / "backup").write_bytes(b"".join(self._truck.snapshots.save()))
-                players = [*self._players(stack, address, given, ttl_s=6 if fault in {"expiry", "loss"} else 10)]
+                players = [*self._players(stack, address, given, fault)]
                 if fault:
                     self._strike(fault, given, players)
                 seen = [each for player in players for each in player.said()]
@@ -73,8 +75,9 @@ class Stage:
         """What the player gets."""
         folder.mkdir()
         function, argument, owner, grant = "use", folder / "untracked", "", "app"
-        if row.enter.startswith("new"):
-            function, argument = row.enter.replace("new", "temp"), folder
+        if row.enter.startswith(("new", "scratch")):
+            function = "temp_file" if row.enter.endswith("file") else "temp_dir"
+            argument = folder
         elif row.enter == "use_untracked":
             argument.write_text("content")
         else:
@@ -96,13 +99,15 @@ class Stage:
         names = {"keep_as": folder / "result", "keep_as_leased": leased, "keep_as_within": leased / "x"}
         names |= {"keep_as_folder": self._node.files, "keep_as_bucket": "s3://b/k", "keep_as_mount": "/proc/x"}
         fields = {"function": function, "argument": argument, "grant": grant, "owner": owner, "destinations": names}
-        return row._asdict() | fields
+        return row._asdict() | fields | {"unanswered_at": row.at if row.fault in UNANSWERED else -1}
 
-    def _players(self, stack, address, given, ttl_s):
+    def _players(self, stack, address, given, fault):
+        ttl_s = 6 if fault in {"expiry", "loss"} else 10
         terms = {"endpoints": address, "ttl_s": ttl_s, "tokens": {each: token(each) for each in ("app", "consumer")}}
+        terms["fail_fast"] = fault == "outage"
         node = [program("node"), shutil.copy(HERE / "play.mjs", self._node_project)]
         for is_node, command in ((False, [sys.executable, HERE / "play.py"]), (True, node)):
-            player = stack.enter_context(Program(command))
+            player = stack.enter_context(Program(command, env=os.environ | {"TMPDIR": str(self._system_folder)}))
             player.tell(terms | {"rows": [row for row in given if (row["client"] == "node") == is_node]})
             yield player
 
@@ -167,6 +172,7 @@ class Stage:
         """A restore leaves all cleanups waiting. Otherwise the disk counts only when none is left to do."""
         leases = [each for each in self._truck.list_leases() if each.resource != "leased"]
         yield from (f"{each} is left" for each in leases if each.ttl not in TICKETS)
+        yield from (f"{each} is left" for each in self._system_folder.iterdir())
         if fault != "restore":
             until(self._is_idle)
             yield from (f"{each} is left" for each in self._node.files.glob("**/.gt0*"))
@@ -187,6 +193,7 @@ class Stage:
             claims=("kept",) if self._is_kept(owner) else tuple(tickets),
             is_there=os.path.lexists(path) and (_is_whole(Path(path)) or "damaged"),
             has_result=not is_as_before and ((_is_whole(result) and self._is_kept(result)) or "damaged"),
+            has_fallen_back=Path(path).is_relative_to(self._system_folder),
         )
 
     def _is_kept(self, resource):
