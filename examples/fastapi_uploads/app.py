@@ -95,7 +95,7 @@ async def write(path: Path, chunks: AsyncIterator[bytes]) -> None:
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, Service]]:
     database = create_async_engine(os.environ["DATABASE_URL"], pool_pre_ping=True)
-    async with garbagetruck.connect() as truck:  # also while the cluster is down
+    async with garbagetruck.connect(fail_fast=True) as truck:  # also while the cluster is down
         service = Service(truck, database, Path(os.environ["UPLOAD_FOLDER"]))
         jobs = asyncio.create_task(service.run_jobs())
         yield {"service": service}

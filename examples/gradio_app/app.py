@@ -1,4 +1,4 @@
-"""A Gradio app that keeps a picture, or sends it by a ticket. Start it with `garbagetruck run -- python app.py`."""
+"""A Gradio app that keeps a picture, or sends it by a ticket. README.md has the command that starts it."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ HOUR_S = 3_600
 def keep(upload: str) -> str:
     with garbagetruck.temp_file(suffix=Path(upload).suffix) as copy:
         shutil.copyfile(upload, copy)
-        copy.keep()
+        copy.keep(timeout=5)
     return copy.path.name
 
 

@@ -2,7 +2,7 @@
 
 It deletes nothing: it leaves its blocks. If it crashes, they end after their TTL.
 
-Settings: PORT, NAME, STORE (the folder of the files) and GARBAGETRUCK_ENDPOINTS.
+Settings: PORT, NAME, STORE (the folder of the files), GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_FAIL_FAST=1.
 """
 
 import asyncio
@@ -16,6 +16,8 @@ import garbagetruck
 from examples.upload_workflow import png
 from examples.upload_workflow.pictures import GRACE_S, TTL_S, image
 from garbagetruck import AsyncTemporary
+
+KEEP_TIMEOUT_S = 30
 
 routes = web.RouteTableDef()
 editing: dict[str, tuple[AsyncExitStack, AsyncTemporary, AsyncTemporary]] = {}
@@ -45,7 +47,7 @@ async def finish(request: web.Request) -> web.Response:
     blocks, original, thumbnail = editing.pop(request.match_info["picture"])
     async with blocks:
         if request.match_info["choice"] == "publish":
-            await asyncio.gather(original.keep(), thumbnail.keep())
+            await asyncio.gather(original.keep(timeout=KEEP_TIMEOUT_S), thumbnail.keep(timeout=KEEP_TIMEOUT_S))
     return web.json_response({})
 
 

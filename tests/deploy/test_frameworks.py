@@ -313,7 +313,7 @@ def gunicorn(project, *flags):
     (command,) = (each.removeprefix("$ ").split() for each in blocks(PAGE, "console"))
     flags = [*flags, "--workers=2", "--max-requests=1", f"--bind=127.0.0.1:{port}", "--no-control-socket"]
     variables = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    with running(*command, *flags, port=port, cwd=project, env=variables):
+    with running("env", *command, *flags, port=port, cwd=project, env=variables):
         yield port
 
 

@@ -77,6 +77,7 @@ class Processes:
     def start_service(self, service: str, name: str, endpoints: str = "") -> None:
         settings = {
             "GARBAGETRUCK_ENDPOINTS": endpoints,
+            "GARBAGETRUCK_FAIL_FAST": "1",
             "NAME": name,
             "PORT": str(self.ports[service]),
             "STORE": str(self._folder / STORE),
