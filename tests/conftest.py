@@ -210,7 +210,7 @@ def pytest_terminal_summary(terminalreporter):
 
 def _group(parts: tuple[str, ...]) -> str:
     match parts[0]:
-        case "end_to_end" if parts[1] == "test_table":  # one node, and most of its time is waiting
+        case "end_to_end" if parts[1] in {"test_table", "outages"}:  # one node, and most of their time is waiting
             return "table"
         case "end_to_end" if parts[1] in _WITH_ONE_NODE:
             return "clients"

@@ -83,7 +83,7 @@ for command, arguments, options, variables, folder in map(json.loads, sys.stdin)
         answer = {"error": f"{error.reason} {error}\n{details}"}
     except OSError as error:
         answer = {"error": f"{errno.errorcode[error.errno]} {error}"}
-    except (RuntimeError, TypeError) as error:
+    except (RuntimeError, TypeError, ValueError) as error:
         answer = {"error": f"{type(error).__name__} {error}"}
     print(json.dumps(answer | {"warnings": [each.getMessage() for each in log.buffer]}), flush=True)
     log.flush()

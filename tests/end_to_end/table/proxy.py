@@ -1,5 +1,6 @@
 """Stands between the programs and the node, and loses their writes or the answers to them."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -11,10 +12,15 @@ WRITES = {"Acquire", "BatchAcquire", "Release", "BatchRelease", "Keep", "HandOve
 
 
 class Proxy(grpc.GenericRpcHandler):
-    """`fault` is one of the table's, or "cut", which refuses every call."""
+    """`fault` is one of the table's, or "cut", which refuses every call, or "silence", which answers none."""
 
     def __init__(self, node):
         self.fault, self.struck, self._node, self._channel = "", set(), node, grpc.insecure_channel(node)
+        self.asked = []
+        """The methods of all calls, in the order of their arrival."""
+        self.outage_reason = "NO_LEADER"
+        self.retry_after_s = 60
+        """That is beyond every deadline, so in an "outage" the client gives up as if it had waited for that."""
 
     @contextmanager
     def serving(self):
@@ -38,9 +44,13 @@ class Proxy(grpc.GenericRpcHandler):
 
     def service(self, details):
         def forward(request, context):
-            key = details.method.rpartition("/")[2] in WRITES and _request_id(details.method, request)
-            if self.fault == "outage":
-                self._lack_leader(context)
+            method = details.method.rpartition("/")[2]
+            self.asked.append(method)
+            if self.fault == "silence":
+                self._stay_silent(context)
+            key = method in WRITES and _request_id(details.method, request)
+            if self.fault == "outage" and method != "Check":  # a node without a leader still answers that
+                self._say_unavailable(context)
             if self.fault == "cut" or (key and self.fault == "no_request"):
                 self._lose(key, context)
             loses = key and (self.fault == "no_answer" or (self.fault == "lost_answer" and key not in self.struck))
@@ -54,12 +64,17 @@ class Proxy(grpc.GenericRpcHandler):
 
         return grpc.unary_stream_rpc_method_handler(forward)
 
-    def _lack_leader(self, context):
-        """The advised delay is beyond every deadline, so the client gives up as if it had waited for that."""
+    def _stay_silent(self, context):
+        given_up = threading.Event()
+        if context.add_callback(given_up.set):
+            given_up.wait()
+        context.abort(grpc.StatusCode.UNAVAILABLE, "nobody hears this")
+
+    def _say_unavailable(self, context):
         self.struck.add("outage")
-        status = status_pb2.Status(code=code_pb2.UNAVAILABLE, message="there is no leader")
-        status.details.add().Pack(error_details_pb2.ErrorInfo(domain="garbagetruck", reason="NO_LEADER"))
-        status.details.add().Pack(error_details_pb2.RetryInfo(retry_delay={"seconds": 60}))
+        status = status_pb2.Status(code=code_pb2.UNAVAILABLE, message="not now")
+        status.details.add().Pack(error_details_pb2.ErrorInfo(domain="garbagetruck", reason=self.outage_reason))
+        status.details.add().Pack(error_details_pb2.RetryInfo(retry_delay={"seconds": self.retry_after_s}))
         context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
         context.abort(grpc.StatusCode.UNAVAILABLE, status.message)
 

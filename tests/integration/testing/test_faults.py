@@ -61,6 +61,15 @@ def test_outage_closes_the_port_and_stops_time(cluster, truck):
     assert truck.resources.get("a").state == "live"
 
 
+def test_scratch_falls_back_exactly_while_unavailable(cluster):
+    with cluster.unavailable(), garbagetruck.temp_dir(fallback=True) as work:
+        assert work.lease is None
+        assert work.path.is_dir()
+    assert not work.path.exists()
+    with garbagetruck.temp_dir(fallback=True) as work:
+        assert work.lease is not None
+
+
 def test_resuming_session_outlasts_an_outage(cluster, truck):
     with truck.session(resume=True) as session, session.lease("a", cleanup="blobs:path=a") as held:
         with cluster.unavailable():
