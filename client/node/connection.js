@@ -18,6 +18,7 @@ const { now } = require("./deadline");
 const { GarbageTruckError, isDenied } = require("./error");
 const { Members } = require("./members");
 const { Outage, isOutage } = require("./outage");
+const { closeSilentSocketsTo } = require("./silent_sockets");
 
 const ATTEMPT_MS_MIN = 200;
 const ATTEMPT_MS_MAX = 2000;
@@ -119,6 +120,7 @@ class Endpoint {
 
   constructor(address, isLearned = false) {
     [this.address, this.isLearned] = [address, isLearned];
+    closeSilentSocketsTo(address);
   }
 
   /** `context` holds the TLS files, if any. The old channel serves until the new one has connected. */
