@@ -54,7 +54,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   }
   await places.follow(typed, { refreshes: true });
   const seen = await places.placeOf(await places.realName(typed));
-  scratch.checkDestination(seen);
+  await scratch.checkDestination(seen);
   if (block.scratch) await scratch.checkKeepAs(locationOf(block.place), seen);
   const place = await block.leasing.inKnownRoot(seen);
   const [source, destination] = [block.place, place].map(locationOf);

@@ -160,7 +160,7 @@ class Leasing {
     scratch.checkFolder(dir ?? "");
     const place = await this.#leaseBriefly(block, () => this.make(block, dir, how), { fallsBack: true });
     if (place) {
-      block.scratch = await scratch.Scratch.leased(place, block.lease, () => this.#endLeases(block));
+      block.scratch = await scratch.Scratch.leased(place, this, block.lease, () => this.#endLeases(block));
     } else {
       const name = [how.prefix, drawName(), how.suffix].join("");
       block.scratch = await scratch.Scratch.local(name, how.mode ?? undefined, how.isFolder);
@@ -243,11 +243,10 @@ class Leasing {
 
   /** Protect one place. In private scratch that needs no lease, because the scratch outlasts this block. */
   async #protect(block, location, asked) {
-    const around = scratch.find(location, asked);
+    const around = await scratch.find(location, asked);
     const lease = () => this.#leaseOwner(block, asked);
     block.scratch = around;
-    if (!around) return this.admit().then(lease);
-    around.join();
+    if (!around?.join(this)) return this.admit().then(lease);
     block.scratches.push(around);
     const place = around.isLeased && (await this.#leaseBriefly(block, lease, { fallsBack: false }));
     if (place) return place;

@@ -15,6 +15,12 @@ const { emitWarning } = require("./text");
 
 /** How `run --fallback` tells its command's clients of its folder: a JSON object that says by path if it is leased. */
 const RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH";
+/**
+ * Begins the name of a file beside scratch that has fallen back into a root or a temporary folder, as under `run`.
+ * Other processes then refuse to `use` that scratch, since no lease would protect it. Elsewhere the nodes refuse that.
+ */
+const MARKER_PREFIX = ".garbagetruck-scratch-";
+const DRAWN_NAMES = new RegExp(places.DRAWN_NAME, "g");
 const OWNER_ONLY = 0o700;
 const WHOLE_TREE = { recursive: true, force: true };
 
@@ -31,6 +37,8 @@ class Scratch {
   #blocks = 1;
   /** @type {Lease | undefined} There is none if it has fallen back, or if `run` holds it. */
   #lease;
+  /** @type {object | undefined} The client that holds that lease. */
+  #client;
   /** Deletes or releases it. */
   #end = async () => {};
 
@@ -46,12 +54,14 @@ class Scratch {
   /**
    * Register a thing that a block has made in a root.
    * @param {Place} place
+   * @param {object} client
    * @param {Lease} lease
    * @param {() => Promise<void>} release
    */
-  static async leased(place, lease, release) {
+  static async leased(place, client, lease, release) {
     const made = new Scratch(await fs.promises.realpath(places.locationOf(place)), true);
     made.#lease = lease;
+    made.#client = client;
     made.#end = release;
     open.set(made.path, made);
     return made;
@@ -64,10 +74,13 @@ class Scratch {
    * @param {boolean} isFolder
    */
   static async local(name, mode, isFolder) {
-    const made = new Scratch(path.join(await fs.promises.realpath(os.tmpdir()), name), false);
+    const folder = await fs.promises.realpath(os.tmpdir());
+    const needsMarker = places.DRAWN_NAME.test(folder) || (await places.placeOf(folder)).root;
+    const made = new Scratch(path.join(folder, name), false);
     await places.create(made.path, mode, isFolder);
     if (toDeleteAtExit.size === 0) process.on("exit", deleteAtExit);
     toDeleteAtExit.add(made.path);
+    if (needsMarker) await fs.promises.writeFile(markerOf(made.path), "");
     made.#end = () => deleteThing(made.path);
     open.set(made.path, made);
     return made;
@@ -83,9 +96,16 @@ class Scratch {
     this.#lease?.signal.throwIfAborted();
   }
 
-  /** Count one more block. */
-  join() {
+  /**
+   * Count one more block of this client, if the scratch can promise to outlast it. Returns whether it can.
+   * It cannot if it has ended, or if its lease is another client's, which the program may close at any time.
+   * @param {object} client
+   */
+  join(client) {
+    const isOfOtherClient = this.#client !== undefined && this.#client !== client;
+    if (this.#blocks === 0 || isOfOtherClient) return false;
     this.#blocks += 1;
+    return true;
   }
 
   /** Count one block less, and end the scratch if that was the last. */
@@ -100,10 +120,11 @@ class Scratch {
 /**
  * The open scratch that is or contains this real path.
  * A root within a scratch, as that of a test cluster under `run --fallback`, has its own rules.
+ * It throws for the scratch of another process or thread that has fallen back.
  * @param {string} location
  * @param {Place} place
  */
-function find(location, place) {
+async function find(location, place) {
   if (places.isInBucket(place)) return undefined;
   const ofRun = readRunVariable();
   for (const each of places.upwards(location)) {
@@ -111,8 +132,18 @@ function find(location, place) {
     if (open.has(each)) return open.get(each);
     // `run` outlasts this process, so it counts as a block that never ends.
     if (each in ofRun) return new Scratch(each, ofRun[each]);
+    if (places.DRAWN_NAME.test(path.basename(each)) && (await places.isThere(markerOf(each)))) {
+      const problem = `${each} is private scratch of another process or thread, which deletes it whoever uses it`;
+      throw invalid("path", `${problem}; leave \`fallback\` out there`);
+    }
   }
   return undefined;
+}
+
+/** @param {string} thing */
+function markerOf(thing) {
+  const drawn = path.basename(thing).match(DRAWN_NAMES) ?? [];
+  return path.join(path.dirname(thing), MARKER_PREFIX + drawn.join(""));
 }
 
 /** @returns {Record<string, boolean>} */
@@ -155,9 +186,9 @@ async function checkKeepAs(source, destination) {
  * Throw for a `keepAs` into scratch that has fallen back, of which the cluster knows nothing.
  * @param {Place} destination
  */
-function checkDestination(destination) {
+async function checkDestination(destination) {
   const location = places.locationOf(destination);
-  const around = find(location, destination);
+  const around = await find(location, destination);
   if (!around || around.isLeased) return;
   const text = `${location} would be deleted with the scratch ${around.path}; give a path outside it`;
   throw new GarbageTruckError("refused", text, { reason: "TARGET_OVERLAPS" });
@@ -184,6 +215,7 @@ async function deleteThing(thing) {
   try {
     refuseMounts(thing);
     await fs.promises.rm(thing, WHOLE_TREE).catch(() => deleteBlocking(thing));
+    await fs.promises.rm(markerOf(thing), { force: true });
   } catch (error) {
     emitWarning(notDeleted(thing, error));
   }
@@ -196,6 +228,7 @@ function deleteAtExit() {
     try {
       refuseMounts(thing);
       deleteBlocking(thing);
+      fs.rmSync(markerOf(thing), { force: true });
     } catch (error) {
       console.error(notDeleted(thing, error)); // a warning would need the event loop
     }
@@ -219,19 +252,21 @@ function refuseMounts(thing) {
 
 /** @param {string} thing */
 function deleteBlocking(thing) {
-  makeWritable(thing);
+  makeWritable(Buffer.from(thing));
   fs.rmSync(thing, WHOLE_TREE);
 }
 
 /**
  * Open a folder and those below it to their owner. Tools such as Go leave read-only ones. No link is followed.
- * @param {string} folder
+ * @param {Buffer} folder Its name may be no UTF-8.
  */
 function makeWritable(folder) {
   try {
     if (!fs.lstatSync(folder).isDirectory()) return;
     fs.chmodSync(folder, OWNER_ONLY);
-    for (const name of fs.readdirSync(folder)) makeWritable(path.join(folder, name));
+    for (const name of fs.readdirSync(folder, "buffer")) {
+      makeWritable(Buffer.concat([folder, Buffer.from(path.sep), name]));
+    }
   } catch {
     // The deletion then says what is wrong.
   }

@@ -251,6 +251,10 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         """Only after entering."""
         return self._tracked.lease
 
+    @property
+    def has_crashed(self) -> bool:
+        return self._holdings.has_crashed
+
     def abandon(self) -> None:
         """Give up a block whose body will not run. Any thread may call it."""
         self._holdings.abandon(self._tracked)

@@ -477,7 +477,7 @@ class Temporary(ShortTracebacks, ABC):
         connection = self._leasing.caller.connection
         if self._block is not None:  # the ticket of a permanent thing may just expire
             logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
-        if connection.outage.fail_fast:
+        if connection.outage.fail_fast and not connection.observer.outage:  # a test's clock drives only heartbeats
             connection.postponed.add(self._end_postponed_ticket, ticket=self._ticket)
         else:
             self._leave_ticket_to_heartbeat()
@@ -773,7 +773,7 @@ class New(Temporary):
         if await self._lease_briefly(partial(self._make_in_root, location), falls_back=True):
             held = self._held[-1]
             assert held.block is not None
-            made = Scratch.leased(self.path, held.block, held.lock)
+            made = Scratch.leased(self.path, self._leasing.caller.connection, held.block, held.lock)
         else:
             made = Scratch.local(self._draw_name(), self._mode, is_folder=self._is_folder)
         self._scratches.append(made)
@@ -865,18 +865,22 @@ class Existing(Temporary):
         await self._protect(location, places.place_of(location))
 
     async def _protect(self, location: str, asked: Place) -> None:
-        """Protect one place. In private scratch that needs no lease, because the scratch outlasts this block."""
+        connection = self._leasing.caller.connection
         around = scratch.find(location, asked)
-        if around is None or not around.join():
-            self._leasing.caller.connection.outage.admit()
+        if around is not None and around.join(connection):
+            await self._use_scratch(around, asked, is_part=location != around.path)
+        else:
+            connection.outage.admit()
             await self._lease_owner(asked)
-            return
-        self._scratches.append(around)
-        is_leased = around.is_leased and await self._lease_briefly(partial(self._lease_owner, asked), falls_back=False)
-        if not is_leased:
-            around.require_lease()
-            self._held.append(Held(asked, is_part=location != around.path))
         self._held[-1].scratch = around
+
+    async def _use_scratch(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
+        """Take a lease only if that is quick. The scratch outlasts this block anyway."""
+        self._scratches.append(joined)
+        is_leased = joined.is_leased and await self._lease_briefly(partial(self._lease_owner, asked), falls_back=False)
+        if not is_leased:
+            joined.require_lease()
+            self._held.append(Held(asked, is_part))
 
     async def _lease_owner(self, asked: Place | None) -> None:
         """Lease the owner of a place, or of the ticket's thing, if it has one."""

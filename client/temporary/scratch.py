@@ -22,16 +22,20 @@ from typing import Self
 
 from garbagetruck.base import mounts
 from garbagetruck.base.in_use import Lock
-from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.roots import BUCKET_SCHEME, DRAWN_NAME
 from garbagetruck.client.connection.outage import fallback_logger
 from garbagetruck.client.errors import InvalidArgument, TargetOverlaps, invalid
-from garbagetruck.client.lease import Lease
 from garbagetruck.client.session.holdings import Block
 from garbagetruck.client.temporary import places
 from garbagetruck.v1.temporary_pb2 import Place
 
 RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH"
 """How `run --fallback` tells its command's clients of its folder: a JSON object that says by path if it is leased."""
+MARKER_PREFIX = ".garbagetruck-scratch-"
+"""Begins the name of a file beside scratch that has fallen back into a root or a temporary folder, as under `run`.
+
+Other processes then refuse to `use` that scratch, since no lease would protect it. Elsewhere the nodes refuse that.
+"""
 
 _OPEN: dict[str, "Scratch"] = {}
 """By real path. Any thread may change it."""
@@ -40,11 +44,12 @@ _OPEN: dict[str, "Scratch"] = {}
 class Scratch:
     """Counts the blocks that use one scratch. Any thread may use it."""
 
-    def __init__(self, path: str, *, is_leased: bool, lease: Lease | None = None) -> None:
+    def __init__(self, path: str, *, is_leased: bool) -> None:
         self.path = path
         self.is_leased = is_leased
-        self._lease = lease
-        """None if it has fallen back, or if `run` holds the lease."""
+        self._block: Block | None = None
+        self._client: object = None
+        """The client that holds its lease. None if it has fallen back, or if `run` holds the lease."""
         self.end: Callable[[], None] = lambda: None
         """Deletes or releases it. The last block calls this, unless that block holds the lease itself."""
         self._pid = os.getpid()
@@ -52,7 +57,7 @@ class Scratch:
         self._lock = threading.RLock()
 
     @classmethod
-    def leased(cls, path: Path, block: Block, lock: Lock | None) -> Self:
+    def leased(cls, path: Path, client: object, block: Block, lock: Lock | None) -> Self:
         """Register a thing that a block has made in a root."""
 
         def release() -> None:
@@ -60,7 +65,9 @@ class Scratch:
                 lock.release(is_exit=False)
             block.leave_to_heartbeat()
 
-        made = cls(os.path.realpath(path), is_leased=True, lease=block.lease)
+        made = cls(os.path.realpath(path), is_leased=True)
+        made._block = block
+        made._client = client
         made.end = release
         _OPEN[made.path] = made
         return made
@@ -70,6 +77,7 @@ class Scratch:
         """Make a thing in the system's temporary folder. It is deleted at the latest when the program exits."""
         path = Path(tempfile.gettempdir()).resolve() / name
         path.parent.stat()  # a missing one may have been cleaned, so nobody would delete it if it were made again
+        needs_marker = DRAWN_NAME.search(str(path.parent)) or places.place_of(str(path.parent)).root
         places.create(path, mode, is_folder=is_folder)
         made = cls(str(path), is_leased=False)
         at_exit = weakref.finalize(made, _delete, path, made._pid)
@@ -78,6 +86,8 @@ class Scratch:
             _delete(path, made._pid)
             at_exit.detach()
 
+        if needs_marker:
+            _marker_of(path).touch()
         made.end = delete
         _OPEN[made.path] = made
         return made
@@ -88,13 +98,17 @@ class Scratch:
         return self._blocks > 1
 
     def require_lease(self) -> None:
-        """Raise `LeaseLost` if the cluster may have deleted it."""
-        if self._lease is not None and self._lease.lost.is_set():
-            raise self._lease.loss()
+        """Raise `LeaseLost` if the cluster may have deleted it. A test that has crashed its holder expects that."""
+        block = self._block
+        if block is not None and block.lease.lost.is_set() and not block.has_crashed:
+            raise block.lease.loss()
 
-    def join(self) -> bool:
-        """Count one more block. Returns False if the scratch has ended, or is that of a forked process's parent."""
-        if os.getpid() != self._pid:
+    def join(self, client: object) -> bool:
+        """Count one more block of this client, if the scratch can promise to outlast it. Returns whether it can.
+
+        It cannot if it has ended, or if its lease is another client's, which the program may close at any time.
+        """
+        if os.getpid() != self._pid or self._client not in (None, client):
             return False
         with self._lock:
             if self._blocks == 0:
@@ -117,10 +131,11 @@ class Scratch:
 def find(location: str, place: Place) -> Scratch | None:
     """Return the open scratch that is or contains this real path.
 
-    A root within a scratch, as that of a test cluster under `run --fallback`, has its own rules.
+    A root within a scratch, as that of a test cluster under `run --fallback`, has its own rules. Raises
+    `InvalidArgument` for the scratch of another process that has fallen back.
     """
     of_run = _read_run_variable()
-    if not (_OPEN or of_run) or places.is_in_bucket(place):
+    if places.is_in_bucket(place):
         return None
     for each in map(str, (location, *Path(location).parents)):
         if each == place.root:
@@ -129,7 +144,14 @@ def find(location: str, place: Place) -> Scratch | None:
             return found
         if each in of_run:  # `run` outlasts this process, so it counts as a block that never ends
             return Scratch(each, is_leased=of_run[each])
+        if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_of(Path(each))):
+            problem = f"{each} is private scratch of another process, which deletes it whoever uses it"
+            raise invalid("path", f"{problem}; leave `fallback` out there")
     return None
+
+
+def _marker_of(thing: Path) -> Path:
+    return thing.with_name(MARKER_PREFIX + "".join(DRAWN_NAME.findall(thing.name)))
 
 
 async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
@@ -140,11 +162,15 @@ async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
             each.end()
 
     can_await = isinstance(sys.exception(), Exception | None)
-    if unused and on_thread and can_await:
-        pool = ThreadPoolExecutor(1)  # the loop's may be full
-        await asyncio.shield(asyncio.get_running_loop().run_in_executor(pool, end))
-    else:
+    if not (unused and on_thread and can_await):
         end()
+        return
+    try:
+        ending = ThreadPoolExecutor(1).submit(end)  # the loop's pool may be full
+    except RuntimeError:  # the main thread has ended, or there is no room for another
+        end()
+    else:
+        await asyncio.shield(asyncio.wrap_future(ending))
 
 
 def run_variables(folder: Path, *, is_leased: bool) -> dict[str, str]:
@@ -203,6 +229,7 @@ def _delete(path: Path, owner_pid: int) -> None:
             path.unlink(missing_ok=True)
         else:
             _delete_folder(path)
+        _marker_of(path).unlink(missing_ok=True)
     except (OSError, RecursionError) as error:
         fallback_logger.warning("%s could not be deleted, so delete it yourself: %s", path, error)
 

@@ -1,10 +1,13 @@
 """With `fallback`, scratch in both clients and under `run` does not need the cluster."""
 
+import os
 import re
+import socket
 import subprocess
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 import garbagetruck
@@ -81,6 +84,19 @@ def test_outage_within_the_block_shows_no_error_and_no_long_wait(app, proxy, adm
 
 
 @long
+def test_sockets_to_a_frozen_node_do_not_pile_up(app, monkeypatch):
+    def open_ports():
+        return {each.laddr.port for each in psutil.Process(app.process.pid).net_connections()}
+
+    with socket.create_server(("127.0.0.1", 0), backlog=1_000) as frozen:
+        monkeypatch.setenv("GARBAGETRUCK_ENDPOINTS", f"127.0.0.1:{frozen.getsockname()[1]}")
+        app.temp_dir(fallback=True).leave()
+        until(lambda: len(open_ports()) > 3, period_s=0.2)
+        earlier = open_ports()
+        until(lambda: earlier.isdisjoint(open_ports()), 20, period_s=0.2)
+
+
+@long
 def test_refusal_still_raises(app, proxy, system_folder, monkeypatch):
     leased(app).leave()
     refuses("lies in no root", app.temp_dir, system_folder, fallback=True)
@@ -135,6 +151,30 @@ def test_i15_scratch_stays_until_its_last_use_has_ended(app, proxy, admin):
     goes(in_root)
 
 
+def test_i1_other_program_is_refused_if_tmpdir_is_a_leased_folder(new_app, proxy, admin, monkeypatch):
+    """That is so under `run`. A lease on the outer folder would not protect the scratch."""
+    with admin.temp_dir() as outer:
+        monkeypatch.setenv("TMPDIR", str(outer))
+        with new_app() as owner, new_app() as other:
+            proxy.fault = "outage"
+            with owner.temp_dir(fallback=True) as work:
+                proxy.fault = ""
+                assert work.path.parent == outer.path
+                owner.use(work / "part").leave()
+                refuses("INVALID_ARGUMENT.*scratch of another process", other.use, work / "part")
+            assert os.listdir(outer) == []  # noqa: PTH208 - it is no Path
+
+
+def test_i1_use_does_not_rely_on_the_lease_of_another_client(app, proxy, monkeypatch):
+    """The program may close that client at any time."""
+    with leased(app) as work:
+        monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("admin"))
+        with app.use(work / "part") as part:
+            refuses(PRIVATE, part.hand_over, "1h")
+        proxy.fault = "outage"
+        refuses("NO_LEADER", app.use, work / "part")
+
+
 @long
 def test_open_block_is_deleted_at_the_end_of_the_program(app, proxy, system_folder):
     proxy.fault = "outage"
@@ -153,9 +193,10 @@ def test_i1_deleting_spares_what_is_linked_or_mounted(new_app, proxy, tmp_path):
     like_a_user = (program("setpriv"), "--bounding-set=-dac_override")
     with new_app(program("unshare"), "--mount", "--propagation", "private", *like_a_user) as app:
         with app.temp_dir(fallback=True) as work:
-            (work / "read-only").mkdir()
-            (work / "read-only/link").symlink_to(precious)
-            (work / "read-only").chmod(0o500)
+            read_only = work / os.fsdecode(b"no UTF-8: \xff")
+            read_only.mkdir()
+            (read_only / "link").symlink_to(precious)
+            read_only.chmod(0o500)
         assert not work.path.exists()
         with app.temp_dir(fallback=True) as work:
             (work / "mounted").mkdir()
@@ -169,7 +210,7 @@ def test_i1_deleting_spares_what_is_linked_or_mounted(new_app, proxy, tmp_path):
 # -- Only in Python ----------------------------------------------------------------------------------------------------
 
 UNUSUAL_ENDS = """
-import asyncio, os, sys, garbagetruck
+import asyncio, os, sys, threading, garbagetruck
 
 with garbagetruck.temp_dir(fallback=True) as work:
     if os.fork() == 0:
@@ -195,6 +236,13 @@ def generator():
 asyncio.run(cancel())
 next(generator())
 assert os.listdir(os.environ["TMPDIR"]) == []
+
+async def outlast_the_main_thread():
+    async with garbagetruck.temp_dir(fallback=True) as work:
+        threading.main_thread().join()
+    assert not work.path.exists()
+
+threading.Thread(target=asyncio.run, args=[outlast_the_main_thread()]).start()
 """
 
 

@@ -70,6 +70,24 @@ def test_scratch_falls_back_exactly_while_unavailable(cluster):
         assert work.lease is not None
 
 
+def test_crashed_scratch_is_left_without_an_error(cluster):
+    with garbagetruck.temp_dir(fallback=True) as work:
+        cluster.crash(work.lease.holder)
+    cluster.advance("1d")
+    assert not work.path.exists()
+
+
+def test_advance_ends_the_ticket_of_a_client_that_fails_fast(cluster, monkeypatch):
+    monkeypatch.setenv("GARBAGETRUCK_FAIL_FAST", "1")
+    monkeypatch.setattr("garbagetruck.client.connection.postponed.RETRY_S", 60)  # no real time may be needed
+    with garbagetruck.temp_file() as file:
+        ticket = file.hand_over("7d")
+    with garbagetruck.use(ticket) as file, cluster.unavailable():
+        file.end_ticket()
+    cluster.advance("1h")
+    assert not file.path.exists()
+
+
 def test_resuming_session_outlasts_an_outage(cluster, truck):
     with truck.session(resume=True) as session, session.lease("a", cleanup="blobs:path=a") as held:
         with cluster.unavailable():
