@@ -138,7 +138,7 @@ class Heartbeat {
     try {
       if (this.#isLost && !this.#remainingMs && !how.keepResource) lease.unused = true; // the cluster is still away
       else if (how.keepResource || how.timeoutMs !== undefined) await this.release(key, how);
-      else await postponed().send(() => this.#releaseIfHeld(key, how), lease.request);
+      else await this.#releaseSoon(lease, how);
     } catch (error) {
       if (how.keepResource || !this.#outlasts(error)) throw error;
     } finally {
@@ -146,8 +146,14 @@ class Heartbeat {
     }
   }
 
-  async #releaseIfHeld(key, how) {
-    if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, how);
+  /** Release a block's lease now, or after an outage for which the program does not want to wait. */
+  async #releaseSoon({ key, request }, how) {
+    const release = async () => {
+      if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, how);
+    };
+    // If the thing has vanished while the lease is in doubt, the program needs the cluster's answer.
+    const mayBeCleaned = how.movedAway && !how.keptAs && !this.#remainingMs;
+    await postponed().send(release, { ticket: request.ticket, isScratch: request.isScratch && !mayBeCleaned });
   }
 
   /** Reject unless the cluster has the leases that were taken with this ticket, and are still needed. */

@@ -189,7 +189,9 @@ class Holdings:
         if tracked.lease.lost.is_given_back:
             return
         connection = self._caller.connection
-        wait = connection.brief_wait() if tracked.is_scratch else None
+        wait = None
+        if tracked.is_scratch and not tracked.may_be_cleaned:  # otherwise the program needs the answer
+            wait = connection.brief_wait()
         await connection.postponed.send(partial(self._let_go, tracked), ticket=tracked.asked.ticket, wait=wait)
 
     def leave_to_heartbeat(self, tracked: TrackedLease) -> None:

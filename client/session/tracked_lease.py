@@ -84,6 +84,11 @@ class TrackedLease:
         return (self.in_block or self.wish is Wish.KEEP) and self.lease.state is LeaseState.ACTIVE
 
     @property
+    def may_be_cleaned(self) -> bool:
+        """Whether its thing has vanished while the lease is in doubt. Only the cluster knows who has deleted it."""
+        return self.moved_away and not self.kept_as and self.lease.in_doubt
+
+    @property
     def is_wanted(self) -> bool:
         """Whether the cluster should have it."""
         if self.wish is Wish.ABANDON or (self.leaving and self.wish is not Wish.KEEP):

@@ -5,6 +5,7 @@ import re
 import socket
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -81,6 +82,20 @@ def test_outage_within_the_block_shows_no_error_and_no_long_wait(app, proxy, adm
     assert holders(admin, first)
     proxy.fault = ""
     goes(first, second)
+
+
+@long
+def test_i13_scratch_that_was_cleaned_under_its_block_is_reported(app, proxy, admin):
+    work = leased(app, ttl=3)
+    proxy.fault = "cut"
+    proxy.reconnect()
+    app.temp_dir(fallback=True).leave()
+    until(lambda: not holders(admin, work))
+    with suppress(garbagetruck.Refused):  # in Node.js it has no lock, and may be gone by now
+        admin.cleanups.now(str(work), reason="despite its lock")
+    goes(work)
+    proxy.fault = ""
+    refuses("lost", work.leave)
 
 
 @long

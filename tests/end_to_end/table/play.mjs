@@ -31,17 +31,32 @@ async function passGate(isDown) {
   }
 }
 
+let latestTurn = Promise.resolve();
+
+/** With all rows at once, a working cluster needs more than a second. So scratch takes turns, until it is leased. */
+function scratchTurn() {
+  return new Promise((begin) => {
+    latestTurn = latestTurn.then(() => new Promise(begin));
+  });
+}
+
 async function enter(row, body) {
   const truck = trucks[row.grant];
   const method = row.function.replace(/_(.)/, (_, letter) => letter.toUpperCase());
   const terms = { ttlMs: given.ttl_s * 1000 };
   if (!row.enter.startsWith("scratch")) return truck[method](row.argument, terms, body);
-  const inScratch = (thing) => {
-    // With so many rows at once, a working cluster may need more than a second.
+  const endTurn = await scratchTurn();
+  const ifLeased = (thing) => {
     if (!thing.lease && row.unanswered_at !== 0) return "again";
-    return row.enter === "scratch_part" ? truck.use(`${thing}/file`, terms, body) : body(thing);
+    endTurn();
+    return body(thing);
   };
-  while ((await truck[method](row.argument, { ...terms, fallback: true }, inScratch)) === "again") await sleep(200);
+  const inScratch = row.enter === "scratch_part" ? (work) => truck.use(`${work}/file`, terms, ifLeased) : ifLeased;
+  try {
+    while ((await truck[method](row.argument, { ...terms, fallback: true }, inScratch)) === "again") await sleep(200);
+  } finally {
+    endTurn();
+  }
 }
 
 function begin(thing, name, row, step) {

@@ -17,6 +17,8 @@ TRUCKS = {
     grant: garbagetruck.connect_sync(GIVEN["endpoints"], token=token, timeout=30, fail_fast=GIVEN["fail_fast"]).open()
     for grant, token in GIVEN["tokens"].items()
 }
+SCRATCH_TURN = threading.Lock()
+"""With all rows at once, a working cluster needs more than a second. So scratch takes turns, until it is leased."""
 IS_DOWN_AFTER_GATE = iter((True, False))
 
 
@@ -85,12 +87,15 @@ async def enter(stack, row):
 
     if not row["enter"].startswith("scratch"):
         return await entered(row["function"], row["argument"])
-    while True:
-        thing = await entered(row["function"], row["argument"], fallback=True)
-        if thing.lease or row["unanswered_at"] == 0:
-            return await entered("use", thing / "file") if row["enter"] == "scratch_part" else thing
-        await stack.aclose()  # with so many rows at once, a working cluster may need more than a second
-        await asyncio.sleep(0.2)
+    with SCRATCH_TURN:
+        while True:
+            thing = await entered(row["function"], row["argument"], fallback=True)
+            if row["enter"] == "scratch_part":
+                thing = await entered("use", thing / "file")
+            if thing.lease or row["unanswered_at"] == 0:
+                return thing
+            await stack.aclose()
+            await asyncio.sleep(0.2)
 
 
 async def play(row):
