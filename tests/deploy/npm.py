@@ -12,6 +12,8 @@ from tests.programs import program
 
 QUIET = {"prefer_offline": "true", "audit": "false", "fund": "false", "update_notifier": "false"}
 
+EXPRESS = "express@5.3.0 multer@2.5.0"
+
 
 def shell(*commands, cwd, **variables):
     """`garbagetruck` is that of the checkout, unless `PATH` names another."""

@@ -17,13 +17,12 @@ import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import LocalCluster
-from tests.deploy.npm import shell
+from tests.deploy.npm import EXPRESS, shell
 from tests.programs import program
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-PACKAGES = "express@5.3.0 multer@2.5.0"
 TTL_MS, STALL_MS = 3_000, 8_000
 UPLOAD_BYTES = 200_000
 
@@ -41,7 +40,7 @@ def cluster(tmp_path):
 def project(tmp_path):
     folder = tmp_path / "project"
     folder.mkdir()
-    shell("npm init --yes", f"npm pack '{ROOT}/client/node'", f"npm install ./*.tgz {PACKAGES}", cwd=folder)
+    shell("npm init --yes", f"npm pack '{ROOT}/client/node'", f"npm install ./*.tgz {EXPRESS}", cwd=folder)
     shutil.copy(Path(__file__).with_name("express_server.js"), folder)
     (folder / "log").touch()
     return folder

@@ -24,9 +24,8 @@ import garbagetruck
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port
-from tests.deploy.npm import shell
+from tests.deploy.npm import EXPRESS, shell
 from tests.hosts.relay import Relay
-from tests.hosts.test_express import PACKAGES
 from tests.programs import program
 from tests.support.waiting import eventually
 
@@ -90,7 +89,7 @@ def p99_ms(requests):
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
-    shell("npm init --yes", f"npm pack '{ROOT}/client/node'", f"npm install ./*.tgz {PACKAGES}", cwd=folder)
+    shell("npm init --yes", f"npm pack '{ROOT}/client/node'", f"npm install ./*.tgz {EXPRESS}", cwd=folder)
     shutil.copy(Path(__file__).with_name("outage_server.js"), folder)
     (folder / "views.py").write_text(re.search(r"# views\.py\n(.*?)```", PAGE, re.DOTALL)[1])
     (folder / "wsgi.py").write_text(WSGI)
