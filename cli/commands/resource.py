@@ -166,7 +166,7 @@ def hold(
 ) -> None:
     """Forbid a resource's cleanup, for a time or until `resource unhold`.
 
-    It prints the hold's id. A hold is refused while a cleanup attempt runs.
+    It prints the hold's id. A hold is refused while a cleanup attempt runs, unless that deletes rows in batches.
     """
 
     async def work(truck: Truck) -> tuple[str, Story | None]:

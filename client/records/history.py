@@ -56,7 +56,7 @@ class HistoryRow:
     """Until when the handler meant to keep the target in its trash; 0: it went to no trash."""
     cause: HistoryCause = HistoryCause.UNKNOWN
     reason: str = ""
-    """The operator's, or that of a handler that kept the target."""
+    """The operator's, or that of a handler that kept the target. It also counts rows that went in batches."""
     removed_bytes: int | None = None
     """What was deleted, or moved into the trash, where it is not yet freed. None: not known."""
 

@@ -413,7 +413,7 @@ def _chooser(
             and call.rights.sees(each.namespace, each.name)
             and handler in ("", each.cleanup.handler)
             and (not target or any(touches(searchable(step.target), target) for step in _searched(each)))
-            and (not outcomes or translate.outcome_of(each, machine) in outcomes)
+            and (not outcomes or not outcomes.isdisjoint(translate.outcomes_of(each, machine)))
         )
 
     return chosen

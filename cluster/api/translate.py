@@ -171,6 +171,19 @@ def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.Cl
     """The outcome of the resource's cleanup so far."""
     if isinstance(resource, Tombstone):
         return OUTCOMES[resource.outcome]
+    if machine.batch_progress(resource) and resource.state is not ResourceState.DEAD_LETTER:
+        return event_pb2.CLEANUP_OUTCOME_GOES_ON
+    return _latest_outcome_of(resource, machine)
+
+
+def outcomes_of(resource: Resource | Tombstone, machine: Queries) -> set[event_pb2.CleanupOutcome.ValueType]:
+    """The outcomes by which a search finds it. A partly deleted one may also wait, or have failed."""
+    if isinstance(resource, Resource) and machine.batch_progress(resource):
+        return {event_pb2.CLEANUP_OUTCOME_GOES_ON, _latest_outcome_of(resource, machine)}
+    return {outcome_of(resource, machine)}
+
+
+def _latest_outcome_of(resource: Resource, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
     answer = machine.answer(resource)
     if answer is not None:
         return ANSWERS[answer.kind][0]
@@ -208,8 +221,22 @@ def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
     return chain(record.trash, repeat(0))
 
 
-def progress_of(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None = None) -> str:
-    """The handler's last answer as a sentence; empty before any. With `clock_ms`, it names the next attempt."""
+def progress_of(resource: Resource, machine: Queries, clock_ms: int | None = None) -> str:
+    """How far its cleanup has come, as a sentence; empty at first. With `clock_ms`, it names the next attempt."""
+    parts = (_deleted_rows(resource, machine), _last_answer(resource, machine.answer(resource), clock_ms))
+    return "; ".join(filter(None, parts))
+
+
+def _deleted_rows(resource: Resource, machine: Queries) -> str:
+    progress = machine.batch_progress(resource)
+    if progress is None:
+        return ""
+    if not progress.batches:
+        return "possibly partly deleted: a batch of rows may have committed"
+    return f"partly deleted: {sentences.rows_in_batches(progress)} so far"
+
+
+def _last_answer(resource: Resource, answer: HandlerAnswer | None, clock_ms: int | None) -> str:
     if answer is None and not resource.last_error:
         return ""
     told = f"failed: {resource.last_error}" if answer is None else f"{ANSWERS[answer.kind][1]} {answer.because}"
@@ -264,8 +291,9 @@ def resource_message(
         message.holds.extend(_hold_messages(resource, machine))
     if kept_by := machine.kept_by(resource):
         message.kept_by = kept_by
-    if (answer := machine.answer(resource)) or resource.last_error:
-        message.cleanup_outcome, message.outcome_detail = outcome_of(resource, machine), progress_of(resource, answer)
+    if resource.claims or resource.last_error or machine.answer(resource):
+        message.cleanup_outcome = outcome_of(resource, machine)
+        message.outcome_detail = progress_of(resource, machine)
     if resource.trash:
         message.trash_until_wall_ms = max(resource.trash)
     return message
@@ -285,8 +313,9 @@ def cleanup_message(
     if obstacle is not None:
         message.blocked_by, message.blocked_because = obstacle.kind, description_of(obstacle)
         message.blocked_advice.extend(obstacle.advice)
-    if (answer := machine.answer(resource)) or resource.last_error:
-        message.outcome, message.outcome_detail = outcome_of(resource, machine), progress_of(resource, answer, clock_ms)
+    if resource.claims or resource.last_error or machine.answer(resource):
+        message.outcome = outcome_of(resource, machine)
+        message.outcome_detail = progress_of(resource, machine, clock_ms)
     return message
 
 
@@ -538,10 +567,13 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
     if resource.interrupted is not None:
         done = counted(resource.interrupted.step, "cleanup")
         since += f", with {done} done before a restore; the first one runs again"
-    progress = progress_of(resource, told.answer, clock_ms)
+    progress = _last_answer(resource, told.answer, clock_ms)
+    deleted = _deleted_rows(resource, view.machine)
+    partly = f"; {deleted}" if deleted else ""
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
         before = f"; before that: {progress}" if progress else ""
-        return f"{since}, and being cleaned by {resource.claim.executor} (attempt {resource.claim.attempt}){before}"
+        return f"{since}, and being cleaned by {resource.claim.executor} (attempt {resource.claim.attempt}){partly}{before}"
+    since += partly
     if resource.state is ResourceState.DEAD_LETTER:
         return f"{since}; {counted(resource.failures, 'attempt')} to clean it failed, and it waits for an operator"
     found = [each for each in told.obstacles if each.kind not in REPEATED]  # `progress` tells of those
@@ -549,7 +581,7 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
-        since = f"{since}; {progress_of(resource, told.answer)}"
+        since = f"{since}; {_last_answer(resource, told.answer, None)}"
     until = f", for {_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
     return f"{since}; not cleaned{'' if first.kind is Wait.KEPT else ' yet'} because {description_of(first)}{until}"
 

@@ -26,6 +26,7 @@ from garbagetruck.cluster.machine import (
     obstacles,
     quarantine,
     resources,
+    row_batches,
     sentences,
     transitions,
 )
@@ -38,6 +39,7 @@ from garbagetruck.cluster.machine.model import (
     RECENT_MAX,
     TRASH_UNTIL_MS_MAX,
     AnswerKind,
+    BatchReport,
     Cause,
     Claim,
     Cleaned,
@@ -83,6 +85,7 @@ OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE
 _DELETED_NOTHING = frozenset({CleanupOutcome.ALREADY_GONE, KEPT})
 _OVER = CleanupReported(ResourceState.CLEANED, 0)
 """Tells the executor that the resource has no cleanup left."""
+_BETWEEN_BATCHES = (ReportResult.GOES_ON, ReportResult.NOT_ATTEMPTED)
 _PROGRESS = {
     ReportResult.GOES_ON: (AnswerKind.GOES_ON, EventType.CLEANUP_GOES_ON),
     ReportResult.ACCEPTED: (AnswerKind.ACCEPTED, EventType.CLEANUP_ACCEPTED),
@@ -105,10 +108,14 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         operation.identity,
     )
     claimed, answer = transitions.claim(state, resource, made, operation.size_bytes), state.answers.rows.get(key)
-    if answer and answer.begun and state.features.lost_reports:  # an accepted delete may come although it is unchanged
+    has_begun = answer and answer.begun and state.features.lost_reports
+    has_deleted_rows = key in state.batch_progress.rows and row_batches.have_deleted(state, resource)
+    if has_begun or has_deleted_rows:  # these count as a deletion although the identity is unchanged
         transitions.mark_touched(state, claimed, CleanupOutcome.DELETED)
     if answer and answer.kind is AnswerKind.NOT_YET:
         state.answers.pop(key)
+    if operation.batches:
+        row_batches.reserve(state, resource, operation.batches)
     if operation.embargo_ms is not None:
         token = made.token if state.features.lifted_embargoes else 0
         resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms, token)
@@ -146,13 +153,20 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     brakes.end_trial(state, resource, result, of_target=operation.of_target)
     if operation.lifts_embargo:
         resources.lift_embargo(state, resource, made.token)
+    if state.batch_progress.rows and (reported := _report_batches(state, operation, resource, made)):
+        return reported
     if result in OUTCOMES:
         _shorten_embargo(state, resource, made)
         return _report_gone(state, operation, resource, made)
+    return _report_not_gone(state, operation, resource, made)
+
+
+def _report_not_gone(state: State, operation: ReportCleanup, resource: Resource, made: Claim) -> CleanupReported:
+    result = operation.result
     error = sentences.given(_cut(operation.error))
     again_in_ms = _bounded(operation.again_in_ms)
     untouched = state.features.untouched_claims and _left_untouched(operation)
-    if untouched or result is ReportResult.KEEP:
+    if untouched or (result is ReportResult.KEEP and operation.batches is None):
         resources.lift_embargo(state, resource, made.token)
     elif result in _PROGRESS:
         resource = transitions.mark_removed(state, resource, operation.removed_bytes)
@@ -175,6 +189,43 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
     return _report_failure(state, operation, resource, made, error)
 
 
+def _report_batches(state: State, operation: ReportCleanup, resource: Resource, made: Claim) -> CleanupReported | None:
+    """Count the attempt's batches of rows, if it has any. Return None if the usual rules decide what follows."""
+    batches = operation.batches
+    if batches is None or not row_batches.are_running(state, resource):
+        row_batches.end_claim(state, resource, BatchReport() if _left_untouched(operation) else None)
+        return None
+    is_first = not row_batches.have_deleted(state, resource)
+    row_batches.end_claim(state, resource, batches)
+    # A held resource must not be forgotten, so its handler is asked again when the hold has ended.
+    is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
+    goes_on = operation.result in _BETWEEN_BATCHES or is_keep_deferred
+    if not goes_on or resource.key in state.pending_verdicts:
+        return None
+    if batches.batches:
+        rows = sentences.rows_in_batches(state.batch_progress[resource.key])
+        _tell_progress(state, resource, made, EventType.CLEANUP_GOES_ON, rows, is_first=is_first)
+    return _await_next_batch(state, resource, made, batches)
+
+
+def _await_next_batch(state: State, resource: Resource, made: Claim, batches: BatchReport) -> CleanupReported:
+    """End a claim between two batches. The cleanup is due again at once, and progress resets its failures."""
+    if batches.is_untouched:
+        resources.lift_embargo(state, resource, made.token)
+        resource = transitions.mark_untouched(state, resource)
+    else:
+        resource = transitions.mark_removed(state, resource, None)
+        resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
+    if not batches.is_exact:
+        resources.note_late_attempt(state, resource, made)
+    state.answers.discard(resource.key)
+    failures = 0 if batches.batches else resource.failures
+    changed = transitions.retry_later(
+        state, resource, due_ms=state.clock_ms, failures=failures, error=sentences.NOTHING
+    )
+    return CleanupReported(changed.state, changed.due_ms)
+
+
 def _shorten_embargo(state: State, resource: Resource, made: Claim) -> None:
     """A long attempt that has succeeded early is over, so its embargo counts from now."""
     embargo, spare_ms = state.embargoes.rows.get(resource.key), made.deadline_ms - state.clock_ms
@@ -187,7 +238,8 @@ def _report_failure(
     state: State, operation: ReportCleanup, resource: Resource, made: Claim, error: Sentence
 ) -> CleanupReported:
     result, again_in_ms = operation.result, _bounded(operation.again_in_ms)
-    if not operation.untouched:
+    are_commits_known = operation.batches is not None and operation.batches.is_exact
+    if not (operation.untouched or are_commits_known):
         resources.note_late_attempt(state, resource, made)
     if result is ReportResult.FAILED_FOR_GOOD:
         changed = _park(state, resource, error)
@@ -248,6 +300,8 @@ def _note_unknown_effect(
 
 
 def _left_untouched(report: ReportCleanup) -> bool:
+    if report.batches is not None:
+        return report.batches.is_untouched
     if report.result is ReportResult.NOT_ATTEMPTED:
         return report.detailed  # otherwise it also stands for an attempt that has made progress
     promises_nothing = report.result is ReportResult.ACCEPTED and report.put_off
@@ -286,12 +340,19 @@ def _go_on(
         resource = transitions.mark_touched(state, resource, CleanupOutcome.DELETED)
     failures = 0 if kind is AnswerKind.GOES_ON else resource.failures
     changed = transitions.retry_later(state, resource, due_ms=due_ms, failures=failures, error=sentences.NOTHING)
-    detail = sentences.reported(made, because)
-    if begins:
+    _tell_progress(state, resource, made, event, because, is_first=begins)
+    return CleanupReported(changed.state, changed.due_ms)
+
+
+def _tell_progress(
+    state: State, resource: Resource, made: Claim, event: EventType, text: str, *, is_first: bool
+) -> None:
+    """Only the first of a run of such events enters the resource's story."""
+    detail = sentences.reported(made, text)
+    if is_first:
         state.chronicle(event, resource, detail, token=made.token)
     else:
         state.emit(event, *resource.key, token=made.token, detail=detail)
-    return CleanupReported(changed.state, changed.due_ms)
 
 
 def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> CleanupReported | Refused:
@@ -353,6 +414,7 @@ def lapse(state: State, resource: Resource) -> None:
     # It counts even under a new leader: a handler that crashes its node each time must end as a dead letter, too.
     error = sentences.lapsed(made, still_leads=made.epoch == state.epoch)
     brakes.end_trial(state, resource, ReportResult.FAILED)
+    row_batches.end_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
         _carry_out(state, resource, pending)
     else:
@@ -369,6 +431,7 @@ def void(state: State, resource: Resource) -> None:
     made = resource.claim
     assert made is not None, "only a claim is voided"
     brakes.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
+    row_batches.end_claim(state, resource, None)
     resource = _note_unknown_effect(state, resource, made, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
@@ -389,6 +452,8 @@ def _done(
 ) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
     key, detail = resource.key, sentences.reported(made, because) if because else sentences.attempt(made)
+    if key in state.batch_progress.rows:
+        detail = sentences.reported(made, sentences.rows_in_batches(state.batch_progress[key]))
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
     if outcome is ALREADY_GONE:
         answer = state.answers.rows.get(key)
@@ -463,6 +528,9 @@ def _complete(
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
     actor, trash_until_ms = ending.actor if ending.cause is Cause.FINISHED else "", ending.trash_until_ms
     is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)  # its keep has the row
+    if state.batch_progress.rows:
+        ending = row_batches.with_rows(state, ending)
+        state.batch_progress.discard(resource.key)
     if (resource.interrupted is None and is_listed) or outcome is CleanupOutcome.DELETED:
         state.endings.append(ending)
     if resource.interrupted is not None:
@@ -597,7 +665,8 @@ def _keep_whole(state: State, resource: Resource, because: str) -> CleanupReport
     """Keep the resource, unless a part of it is deleted. Then an operator has to decide about the rest."""
     assert resource.cleanup is not None, "a handler has answered"
     answer = state.answers.get(resource.key)
-    if (answer is not None and answer.begun) or not set(resources.outcomes_so_far(resource)) <= _DELETED_NOTHING:
+    has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
+    if has_begun or not set(resources.outcomes_so_far(resource)) <= _DELETED_NOTHING:
         return CleanupReported(_park(state, resource, sentences.kept_too_late(because)).state, 0)
     keeps.remember(state, resource)
     for _ in resource.cleanups_left:
@@ -623,6 +692,7 @@ def mark_restored(state: State) -> None:
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
     for resource in map(state.resources.of_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
+            row_batches.end_claim(state, resource, None)  # the reports since the backup are lost
             _ask_again(state, transitions.mark_restored(state, resource, restored=True))
 
 
@@ -631,6 +701,7 @@ def _ask_again(state: State, resource: Resource) -> Resource:
     if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
         return resource
     state.answers.discard(resource.key)
+    state.batch_progress.discard(resource.key)
     return transitions.ask_again(state, resource)
 
 

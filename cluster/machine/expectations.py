@@ -22,7 +22,7 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
 
     `of_node`: one that the state does not know, such as a missing worker.
     """
-    if resource.claim is not None and resource.key not in state.pending_verdicts.rows:
+    if resource.claim is not None and not resource.holds and resource.key not in state.pending_verdicts.rows:
         return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))
     is_live = resource.state is LIVE
     # A lease that nobody touches expires, so the brakes will apply.

@@ -732,6 +732,43 @@ class HandlerAnswer(Record, frozen=True):
     """The reason is the lock of an open block. Feature level 11."""
 
 
+BatchCounts = tuple[int, ...]
+"""A number of batches for each batched step of a cleanup, in their order."""
+
+
+class BatchReport(Record, frozen=True):
+    """The batches of rows that one attempt has committed. Feature level 12."""
+
+    used: BatchCounts = ()
+    """Those that have committed, or may have."""
+    batches: int = 0
+    """How many have certainly committed."""
+    rows: int = 0
+    """The rows of those."""
+    is_exact: bool = True
+    """The outcome of every commit is known."""
+    is_at_limit: bool = False
+    """A step has found more rows after its `batches_max`."""
+
+    @property
+    def is_untouched(self) -> bool:
+        return self.is_exact and not self.batches
+
+
+class BatchProgress(Record, frozen=True):
+    """The sum of the `BatchReport`s of a resource's current cleanup: see `row_batches`. Feature level 12."""
+
+    namespace: str
+    name: str
+    used: BatchCounts = ()
+    """The batches that count towards `batches_max`."""
+    batches: int = 0
+    rows: int = 0
+    is_exact: bool = True
+    reserved: BatchCounts = ()
+    """The batches that the running claim may commit. Empty without such a claim."""
+
+
 RECENT_MAX = 50
 """How many recent outcomes are kept for each namespace."""
 RECENT_MIN = 3

@@ -42,6 +42,7 @@ from garbagetruck.cluster.machine.model import (
     Lease,
     Namespace,
     Resource,
+    ResourceKey,
     ResourceState,
     Revival,
 )
@@ -141,6 +142,14 @@ def _refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
     return Refused(Reason.SWEEP_BEHIND, _RETIMING if namespace.name in state.retimings else _UNSWEPT, retry_after_ms=0)
 
 
+def may_continue(state: State, key: ResourceKey, token: int) -> bool:
+    """Whether the claim `token` may commit a further batch of rows."""
+    resource = state.resources.get(key)
+    if resource is None or resource.claim is None or resource.claim.token != token:
+        return False
+    return not (resource.holds or key in state.pending_verdicts or stops_of(state, resource))
+
+
 # -- The leader's choice -----------------------------------------------------------------------------------------------
 
 
@@ -188,6 +197,9 @@ def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obst
     late_until_ms = resources.late_attempts_end_ms(state, resource)
     if resource.holds and late_until_ms:  # the operator who placed the hold believes the target to be safe
         yield Obstacle(Wait.STRAGGLER, "an attempt from before the hold has failed, and may still land", late_until_ms)
+    elif resource.holds and resource.claim is not None:
+        why = "a batch of rows from before the hold may still commit"
+        yield Obstacle(Wait.STRAGGLER, why, resource.claim.deadline_ms)
 
 
 def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:

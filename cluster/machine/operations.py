@@ -10,6 +10,8 @@ from enum import StrEnum
 from typing import ClassVar, Literal
 
 from garbagetruck.cluster.machine.model import (
+    BatchCounts,
+    BatchReport,
     Bounds,
     BrakeSettings,
     CleanupSettings,
@@ -362,6 +364,8 @@ class ClaimCleanup(Entry, frozen=True):
     """For a handler that cannot fence: name and target are under embargo for this long after the claim's deadline."""
     size_bytes: int | None = None
     """Of the whole target, if the handler saw it."""
+    batches: BatchCounts = ()
+    """The batches of rows that the attempt may commit. Empty for a cleanup without batches."""
 
 
 class ReportCleanup(Entry, frozen=True):
@@ -390,6 +394,8 @@ class ReportCleanup(Entry, frozen=True):
     """What this attempt has deleted, or moved into a trash. None: not known."""
     lifts_embargo: bool = False
     """The attempt has succeeded, and its handler's settings say that nothing of it can arrive later."""
+    batches: BatchReport | None = None
+    """What became of the batches that the claim has reserved."""
 
 
 class PostponeCleanup(Entry, frozen=True):

@@ -40,6 +40,7 @@ from garbagetruck.cluster.machine.leases import find_lease, find_session, view_e
 from garbagetruck.cluster.machine.model import (
     LONG_MS,
     AnswerKind,
+    BatchProgress,
     Bounds,
     Breaker,
     Cleaned,
@@ -708,6 +709,14 @@ class Queries:
         """What its handler said last, if that was neither an end nor a failure."""
         return self._state.answers.get(resource.key)
 
+    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+        """How far its cleanup has come, if a batch of rows may have committed."""
+        return self._state.batch_progress.rows.get((resource.namespace, resource.name))
+
+    def may_continue(self, key: ResourceKey, token: int) -> bool:
+        """Whether the claim `token` may commit a further batch of rows."""
+        return obstacles.may_continue(self._state, key, token)
+
     def story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
         """The story of a name's latest generation; None when nothing is known.
 
@@ -973,7 +982,7 @@ class Queries:
             postponed=state.answers.count(AnswerKind.NOT_YET),
             postponed_long=state.answers.count(AnswerKind.NOT_YET, state.clock_ms - LONG_MS),
             accepted=state.answers.count(AnswerKind.ACCEPTED),
-            goes_on=state.answers.count(AnswerKind.GOES_ON),
+            goes_on=state.answers.count(AnswerKind.GOES_ON) + len(state.batch_progress.rows),
             deleted=sum(each.deleted for each in state.cleaned.values()),
             already_gone=sum(each.already_gone for each in state.cleaned.values()),
             held=state.held_orphans,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import doubts, endings, keeps, lockouts, overdue, sentences, transitions
+from garbagetruck.cluster.machine import doubts, endings, keeps, lockouts, overdue, row_batches, sentences, transitions
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
@@ -369,7 +369,9 @@ def forget_kept(state: State, resource: Resource, detail: sentences.Sentence, wh
 def note_abandoned(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
     """Record that an operator gives up the resource's remaining cleanups. Those of a kept resource end as kept."""
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
-    state.endings += endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder)
+    if ended := endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder):
+        current, *later = ended
+        state.endings += [row_batches.with_rows(state, current), *later]
 
 
 def outcomes_so_far(resource: Resource) -> Outcomes:
@@ -395,7 +397,7 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
         return Refused(
             Reason.HOLD_CONFLICT, f"hold {placed.id!r} is there for another reason: {placed.reason}", "hold_id"
         )
-    if resource.state is CLAIMED:
+    if resource.state is CLAIMED and not _can_be_stopped(state, resource):
         assert resource.claim is not None, "a claimed resource has its claim"
         return Refused(
             Reason.HOLD_CONFLICT,
@@ -407,6 +409,11 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
         return refusal
     hold = Hold(operation.hold_id, operation.reason, operation.actor, state.clock_ms)
     return _set_hold(state, operation, resource, (*resource.holds, hold))
+
+
+def _can_be_stopped(state: State, resource: Resource) -> bool:
+    """Whether a hold would stop this claimed resource before its next batch. A pending verdict would still end it."""
+    return row_batches.are_running(state, resource) and resource.key not in state.pending_verdicts
 
 
 def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:

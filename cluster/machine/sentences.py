@@ -12,7 +12,15 @@ from collections.abc import Iterable, Mapping
 from typing import NewType
 
 from garbagetruck.base.wording import reword_duration
-from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, Claim, DigestNote, EndReason, Event, EventType
+from garbagetruck.cluster.machine.model import (
+    KEEP_REFUSED_HOLD,
+    BatchProgress,
+    Claim,
+    DigestNote,
+    EndReason,
+    Event,
+    EventType,
+)
 
 Sentence = NewType("Sentence", str)
 """Text that may be stored. Only this module makes one, so the type checker finds text that is worded elsewhere."""
@@ -135,6 +143,14 @@ def with_step(detail: Sentence, done: int, steps: int) -> Sentence:
 
 def reported(claim: Claim, text: str) -> Sentence:
     return Sentence(f"attempt {claim.attempt}: {text}")
+
+
+def rows_in_batches(progress: BatchProgress) -> Sentence:
+    if not progress.batches:
+        return Sentence("an unknown number of rows")
+    rows = "1 row" if progress.rows == 1 else f"{progress.rows:,} rows"
+    batches = "1 batch" if progress.batches == 1 else f"{progress.batches:,} batches"
+    return Sentence(f"{rows} in {batches}" if progress.is_exact else f"at least {rows} in {batches}")
 
 
 def reported_with_retry(claim: Claim, text: str, delay_ms: int) -> Sentence:

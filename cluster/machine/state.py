@@ -51,6 +51,7 @@ from garbagetruck.cluster.machine.model import (
     AnswerKind,
     Arrival,
     AwaitedHold,
+    BatchProgress,
     Bounds,
     Breaker,
     Chronicle,
@@ -385,6 +386,7 @@ class State:
         self.founding_times = Table(digest, 120, FoundingTime, lambda each: each.incarnation)
         """At most one row. A cluster that was founded before feature level 12 has none."""
         self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
+        self.batch_progress = Table(digest, 122, BatchProgress, _resource_key)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""
@@ -657,7 +659,15 @@ class State:
         self.resources.pop(key)
         if self.embargoes.rows:
             self.embargoes.outlive(*key)
-        for beside in (self.late_attempts, self.kept, self.answers, self.unkeepings, self.blocked, self.readings):
+        for beside in (
+            self.late_attempts,
+            self.kept,
+            self.answers,
+            self.unkeepings,
+            self.blocked,
+            self.readings,
+            self.batch_progress,
+        ):
             if beside.rows and key in beside.rows:
                 beside.pop(key)
         if self.absences.rows:
@@ -756,7 +766,9 @@ class State:
             return _WAITS[resource.state]
         if (answer := self.answers.rows.get(resource.key)) is not None:
             return Wait(answer.kind)
-        return Wait.BACKOFF if resource.last_error else Wait.DUE
+        if resource.last_error:
+            return Wait.BACKOFF
+        return Wait.GOES_ON if resource.key in self.batch_progress.rows else Wait.DUE
 
     def index_delays(self) -> None:
         """Fill `delays` after a snapshot was loaded."""

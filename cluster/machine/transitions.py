@@ -117,6 +117,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     CLAIMED: {
+        "change_holds": CLAIMED,  # only while it commits batches
         "end_grace": CLAIMED,
         "mark_untouched": CLAIMED,
         "mark_touched": CLAIMED,

@@ -80,6 +80,9 @@ def check_records(state: State) -> None:
     assert all(state.resources[key].leases or state.resources[key].holds for key in state.kept), (
         "nobody has it any more"
     )
+    for key, progress in state.batch_progress.items():
+        assert not state.resources[key].is_intact, "what may be partly deleted cannot be leased"
+        assert state.resources[key].claim or not progress.reserved, "only a claim reserves batches"
     for key, answer in state.answers.items():
         assert not state.resources[key].leases, "what is leased was not asked about"
         assert answer.kind is AnswerKind.NOT_YET or state.resources[key].claims, "nobody has asked for it"

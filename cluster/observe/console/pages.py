@@ -119,15 +119,16 @@ class Section:
 
 
 def allowed_actions(
-    state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False
+    state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False, goes_on: bool = False
 ) -> tuple[str, ...]:
     """The keys of `actions.ACTIONS` that a page offers for a resource, whose state is given in words.
 
-    `has_work`: it has a cleanup, and no keep spares it. The machine judges each action again.
+    `has_work`: it has a cleanup, and no keep spares it. `goes_on`: it is deleted in parts, so a hold may stop it.
+    The machine judges each action again.
     """
     if state in ("", "cleaned"):
         return ()
-    protections = () if state == "claimed" else ("keep-for", "hold")
+    protections = () if state == "claimed" and not goes_on else ("keep-for", "hold")
     forget = () if is_held or state == "claimed" else ("forget",)
     if state == "live" or not has_work:
         return (*protections, *forget)
@@ -319,7 +320,13 @@ async def resource(visit: Visit) -> Context:
     it, contains_kept = story.resource, any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
     has_work = bool(it.target) and not (it.kept_by or contains_kept)
-    actions = allowed_actions(state, has_failed=bool(it.last_error), has_work=has_work, is_held=bool(it.holds))
+    actions = allowed_actions(
+        state,
+        has_failed=bool(it.last_error),
+        has_work=has_work,
+        is_held=bool(it.holds),
+        goes_on=it.cleanup_outcome == event_pb2.CLEANUP_OUTCOME_GOES_ON,
+    )
     endings = await _endings(visit, story) if state in ("", "cleaned") else []
     return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions, "endings": endings}
 

@@ -249,7 +249,7 @@ class _CleanupOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Cleanu
     CLEANUP_OUTCOME_SETTLED: _CleanupOutcome.ValueType  # 3
     """An operator said that it is gone."""
     CLEANUP_OUTCOME_GOES_ON: _CleanupOutcome.ValueType  # 4
-    """A part was deleted, and the next attempt deletes more."""
+    """A part was deleted, and the next attempt deletes more. With rows in batches, also while one may have committed."""
     CLEANUP_OUTCOME_ACCEPTED: _CleanupOutcome.ValueType  # 5
     """A service accepted the request and has not carried it out yet. It is asked again."""
     CLEANUP_OUTCOME_NOT_YET: _CleanupOutcome.ValueType  # 6
@@ -273,7 +273,7 @@ CLEANUP_OUTCOME_ALREADY_GONE: CleanupOutcome.ValueType  # 2
 CLEANUP_OUTCOME_SETTLED: CleanupOutcome.ValueType  # 3
 """An operator said that it is gone."""
 CLEANUP_OUTCOME_GOES_ON: CleanupOutcome.ValueType  # 4
-"""A part was deleted, and the next attempt deletes more."""
+"""A part was deleted, and the next attempt deletes more. With rows in batches, also while one may have committed."""
 CLEANUP_OUTCOME_ACCEPTED: CleanupOutcome.ValueType  # 5
 """A service accepted the request and has not carried it out yet. It is asked again."""
 CLEANUP_OUTCOME_NOT_YET: CleanupOutcome.ValueType  # 6

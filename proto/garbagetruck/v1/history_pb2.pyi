@@ -176,7 +176,9 @@ class HistoryRow(_message.Message):
     cause: Global___HistoryCause.ValueType
     """Why it came about, or was given up."""
     reason: _builtins.str
-    """The operator's reason, or that of a handler that kept the target or passed by its trash. Empty: none, or not known."""
+    """The operator's reason, or that of a handler that kept the target or passed by its trash. Empty: none, or not known.
+    For rows that went in batches, it ends with their number.
+    """
     removed_bytes: _builtins.int
     """What was deleted. With `trash_until_wall_ms`, what went into the trash and was not freed then. Absent: not known."""
     @_builtins.property

@@ -40,7 +40,7 @@ class _ResourceStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Resourc
     before the first claim.
     """
     RESOURCE_STATE_CLAIMED: _ResourceState.ValueType  # 4
-    """A cleanup is claimed and may be running. No acquire, no hold."""
+    """A cleanup is claimed and may be running. No acquire, and no hold unless it deletes rows in batches."""
     RESOURCE_STATE_CLEANED: _ResourceState.ValueType  # 5
     """It is gone. Remembered for some time."""
     RESOURCE_STATE_DEAD_LETTER: _ResourceState.ValueType  # 6
@@ -60,7 +60,7 @@ RESOURCE_STATE_DUE: ResourceState.ValueType  # 3
 before the first claim.
 """
 RESOURCE_STATE_CLAIMED: ResourceState.ValueType  # 4
-"""A cleanup is claimed and may be running. No acquire, no hold."""
+"""A cleanup is claimed and may be running. No acquire, and no hold unless it deletes rows in batches."""
 RESOURCE_STATE_CLEANED: ResourceState.ValueType  # 5
 """It is gone. Remembered for some time."""
 RESOURCE_STATE_DEAD_LETTER: ResourceState.ValueType  # 6
@@ -1051,7 +1051,7 @@ class Obstacle(_message.Message):
     kind: _builtins.str
     """What it is: "lease", "hold", "grace", "backoff", "claim", "brake", "paused", "policy", "no_cleanup",
     "unknown_handler", "handler_disabled", "restored", "sweep", "dead_letter", "kept" (it became permanent), or
-    "straggler" (an attempt from before the hold has failed, and may still delete the target);
+    "straggler" (an attempt from before the hold may still delete the target, or a batch of its rows);
     "fleet_brake", "breaker", "finished", "not_yet", "accepted" and "released" as in Cleanup.blocked_by.
     "contains_kept": its target contains something that was kept.
     "silent": a holder is silent, and is waited for. Later versions may add words.

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import (
     BYTES_MAX,
+    BatchReport,
     Bounds,
     BrakeSettings,
     CleanupSettings,
@@ -146,6 +147,13 @@ WEIGHTS = {
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
 """Names of a walker's drafts, as often as they should be chosen."""
 
+BATCH_REPORTS = (
+    None,
+    BatchReport((0, 0)),
+    BatchReport((0, 0), is_at_limit=True),
+    BatchReport((2, 0), 2, 600),
+    BatchReport((1, 0), is_exact=False),
+)
 OLD_RESULTS = (ReportResult.DONE, ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD, ReportResult.NOT_ATTEMPTED)
 """Those that a `ReportCleanup` may have."""
 
@@ -346,7 +354,9 @@ class Walker:
         generation = seen.generation if seen is not None else 1
         revision = seen.revision if seen is not None and self.rng.random() < 0.95 else 0
         duration_ms = self.rng.choice((300, 300, 1_000, 5_000, 5_001))
-        return ClaimCleanup(namespace, name, generation, revision, "n1", duration_ms, "inode", None, self.some_bytes())
+        asked = ClaimCleanup(namespace, name, generation, revision, "n1", duration_ms, "inode", None, self.some_bytes())
+        in_batches = self.replicas.leader.features.row_batches and revision % 3 == 0
+        return replace(asked, batches=(2, 1)) if in_batches else asked
 
     def claim_unfenced(self) -> Operation:
         asked = self.claim()
@@ -367,6 +377,8 @@ class Walker:
             self.rng.choice((0, 0, 0, 1_800_000_000_000, 1 << 53, -1)) * self.replicas.leader.features.trash_reports
         )
         flags["removed_bytes"] = self.some_bytes()
+        if seen is not None and self.replicas.leader.batch_progress(seen):
+            flags["batches"] = self.rng.choice(BATCH_REPORTS)
         return ReportCleanup(
             namespace, name, token, result, "no such host", again_in_ms, **flags, trash_until_ms=until_ms
         )
