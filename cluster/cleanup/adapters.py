@@ -55,7 +55,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSetti
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource, StoreRecord
+from garbagetruck.cluster.machine.model import BatchProgress, CleanupSpec, Resource, ResourceKey, StoreRecord
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
@@ -269,6 +269,14 @@ class NodeLedger(Ledger, ApplyListener):
     @override
     def has_lost_keeps(self) -> bool:
         return bool(self._machine.reused_roots())
+
+    @override
+    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+        return self._machine.batch_progress(resource)
+
+    @override
+    def may_continue(self, key: ResourceKey, token: int) -> bool:
+        return self._machine.may_continue(key, token)
 
     @override
     def is_kept(self, target: str) -> bool:

@@ -4,7 +4,7 @@ Invariants:
 
 - The target is derived again from handler and parameters, and must equal the committed one. Otherwise a handler that is
   configured differently than at the acquire would touch something that no resource owns.
-- NOT_ATTEMPTED means that the handler was not started. `reports.before_outcomes` makes the one exception.
+- NOT_ATTEMPTED means that the handler has started no effect. `reports.before_outcomes` makes the one exception.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
 - A kept target is never claimed (I14). Its step is passed over, but only after a handler that may keep the whole
@@ -23,6 +23,7 @@ import enum
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 from msgspec.structs import replace
@@ -54,6 +55,7 @@ from garbagetruck.cluster.cleanup.reports import (
     size_of,
     without_breaker,
 )
+from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, to_reserve, with_batches
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.interface import (
@@ -67,6 +69,7 @@ from garbagetruck.cluster.handlers.interface import (
     SizedIdentity,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
 from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.endings import End
@@ -157,6 +160,8 @@ class Attempt:
         self._found: str | CleanupResult = ABSENT
         """The target's identity, or a failure to report without cleaning."""
         self._size_bytes: int | None = None
+        self._tally: Tally | None = None
+        """Only for a cleanup that deletes rows in batches."""
         self._claim: CleanupClaimed | None = None
         self._claimed_ns = 0
         self._open = False
@@ -187,6 +192,8 @@ class Attempt:
         """Set `operation` from the answer to `observe`. Return False if there is nothing to propose."""
         ledger = self._context.ledger
         match error:
+            case None if type(identity) is BatchedIdentity:
+                self._plan_batches(identity)
             case None if isinstance(identity, str) and _is_valid(identity):
                 if isinstance(identity, SizedIdentity):
                     self._size_bytes = size_of(identity.size_bytes) if ledger.features().sizes else None
@@ -209,6 +216,16 @@ class Attempt:
             case _:
                 self._decide(CleanupResult.failed(f"not observed: {error!r}"))
         return True
+
+    def _plan_batches(self, identity: BatchedIdentity) -> None:
+        ledger = self._context.ledger
+        if not ledger.features().row_batches:
+            self._postpone(NotYet(BEFORE_BATCHES))
+            return
+        has_rate = self._registered.settings.rate is not None
+        reserved = to_reserve(identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate)
+        self._tally = Tally(reserved, self._is_held_back)
+        self._decide(str(identity))
 
     def _decide(self, found: str | CleanupResult) -> None:
         if not self._is_kept:
@@ -269,7 +286,8 @@ class Attempt:
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
         embargo_ms = self._registered.embargo_ms(self.parameters, found)
         is_embargoed = embargo_ms and self._context.ledger.readable().embargoes
-        return ClaimCleanup(*of, duration_ms, found, embargo_ms if is_embargoed else None, self._size_bytes)
+        batches = () if self._tally is None else self._tally.reserved
+        return ClaimCleanup(*of, duration_ms, found, embargo_ms if is_embargoed else None, self._size_bytes, batches)
 
     def not_claimed(self, reason: str) -> None:
         """`operation` was refused, or its outcome is unknown. The resource is examined again if it is still due."""
@@ -327,7 +345,8 @@ class Attempt:
         assert isinstance(self._found, str), "it needs cleaning"
         kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.own_target(spec)
-        return CleanupCall(
+        make_call = CleanupCall if self._tally is None else partial(BatchedCall, tally=self._tally)
+        return make_call(
             cluster_id=cluster_id,
             namespace=resource.namespace,
             resource=resource.name,
@@ -350,27 +369,30 @@ class Attempt:
     def _still_leading(self) -> bool:
         return self._open and self._context.leads() and self.has_its_stores()
 
+    def _is_held_back(self) -> bool:
+        return not self._context.ledger.may_continue(self._key, self._granted.token)
+
     def take_result(self, result: object, error: BaseException | None) -> None:
         """Set `operation` to the report of the answer to `clean`."""
         self._open = False
-        key, token = self._key, self._granted.token
+        key = self._key
+        token = self._granted.token
         if isinstance(error, WrongStore):
             self._context.registry.look_again(self._spec.handler)
         if error is None and is_reportable(result):
-            self._set_report(self._with_details(report_of(key, token, result), result))
+            report = self._with_details(report_of(key, token, result), result)
         elif isinstance(error, NotStarted | WrongStore):
-            self._set_report(not_attempted(key, token, str(error)))
+            report = not_attempted(key, token, str(error))
         elif not isinstance(error, Keep):
+            is_unanswered = error is TIMED_OUT or isinstance(error, Unanswered)
             report = report_of(key, token, CleanupResult.failed(self._fault(result, error)))
-            is_lost = (
-                error is TIMED_OUT or isinstance(error, Unanswered)
-            ) and self._context.ledger.features().lost_reports
-            self._set_report(replace(report, unanswered=is_lost))
+            report = replace(report, unanswered=is_unanswered and self._context.ledger.features().lost_reports)
         elif self._context.ledger.features().remembered_keeps:
-            self._set_report(keep_report_of(key, token, error))
+            report = keep_report_of(key, token, error)
         else:
             waits = CleanupResult.accepted(before_keeps(error), put_off=True, untouched=True)
-            self._set_report(report_of(key, token, waits))
+            report = report_of(key, token, waits)
+        self._set_report(report if self._tally is None else with_batches(report, self._tally))
 
     def _with_details(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
         if not self._context.ledger.features().sizes:

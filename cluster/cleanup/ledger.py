@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.model import BatchProgress, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     KeepCleanup,
@@ -76,6 +76,12 @@ class Ledger(Protocol):
 
     def quiet_ms(self, resource: Resource) -> int | None:
         """What its handler has to ask the store: see `machine/witnesses.py`."""
+
+    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+        """How far its cleanup has come: see `machine/row_batches.py`."""
+
+    def may_continue(self, key: ResourceKey, token: int) -> bool:
+        """Whether the claim `token` may commit a further batch of rows: no pause, hold or verdict has come since."""
 
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         """Apply the operations in order, one outcome each, preferably in one batch.

@@ -39,6 +39,7 @@ from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
 from garbagetruck.cluster.handlers.s3 import s3_handler
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.machine.model import CleanupSpec, StoreRecord, worker_prefix
 from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
 
@@ -74,7 +75,6 @@ YIELDING_KINDS = ("worker", "kubernetes")
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]{0,31}")
 _NO_SEGMENTS = frozenset({"", ".", ".."})
 _NOT_COMPARED = Comparison()
-_SECOND_NAME = "a second name would hide its keeps; use the first, or run `garbagetruck handler accept {}`"
 
 
 class UnknownHandlerError(LookupError):
@@ -231,7 +231,7 @@ class HandlerRegistry:
             raise UnknownHandlerError(name, self.names)
         comparison = self._comparisons.get(name, _NOT_COMPARED)
         if comparison.is_refused:
-            raise InvalidParametersError("", comparison.problem, _SECOND_NAME.format(name))
+            raise InvalidParametersError("", comparison.problem, _second_name_remedy(registered.settings))
         if name in self._recorded:
             self._check_sight(registered)
         elif name in self._unreachable and not self._has_started(registered):
@@ -535,6 +535,11 @@ class HandlerRegistry:
             await asyncio.wait([task])
         await retire(old.handler, None if successor is None else successor.handler)
         await self._stop(old)
+
+
+def _second_name_remedy(settings: HandlerSettings) -> str:
+    instead = SHARE_THE_NAME if settings.kind == "sql" else "use the first"
+    return f"a second name would hide its keeps; {instead}, or run `garbagetruck handler accept {settings.name}`"
 
 
 async def _failure_of(work: Awaitable[None], too_long: str) -> str:

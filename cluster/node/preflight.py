@@ -29,9 +29,11 @@ from garbagetruck.cluster.config.values import Address
 from garbagetruck.cluster.handlers.file.handler import configured_roots
 from garbagetruck.cluster.handlers.file.roots import mount_warning
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.handlers.sql.options import warnings_of
+from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
+from garbagetruck.cluster.handlers.sql.warnings import warnings_of
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import explain, load, names_shown, vouches_for
+from garbagetruck.cluster.store_comparison import second_names
 
 MEMBER_TIMEOUT_S = 3.0
 
@@ -47,7 +49,7 @@ def check_configuration(
     except SettingsError as error:
         return [*error.problems, *check_handlers(error.handlers)]
     settings = loaded.settings
-    for warning in (*loaded.warnings, *_handler_warnings(settings)):
+    for warning in (*loaded.warnings, *_handler_warnings(settings), *_second_name_warnings(settings)):
         warn(f"Warning: {warning}")
     for silent in _silent_members(settings):
         warn(f"Note: {silent}")
@@ -120,6 +122,16 @@ def _check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
             yield Problem(key, problem, "check the clock, or run `garbagetruck tls renew`")
     except OSError as error:
         yield Problem("api_tls", str(error).removeprefix("api_tls."), _MAKE_ONE)
+
+
+def _second_name_warnings(settings: NodeSettings) -> Iterator[str]:
+    """Warn of `sql` handlers that give one database two names in their targets."""
+    stores = configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})
+    for place, first, second in second_names(stores):
+        yield (
+            f"handlers.{second}.database: the handler {first!r} has another name for {place}, so the cluster refuses"
+            f" the leases of whichever is used second; {SHARE_THE_NAME}"
+        )
 
 
 def _handler_warnings(settings: NodeSettings) -> Iterator[str]:

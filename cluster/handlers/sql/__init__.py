@@ -1,4 +1,4 @@
-"""The `sql` handler: runs statements that the operator registered, in one transaction of a PostgreSQL database."""
+"""The `sql` handler: runs statements that the operator registered, in a PostgreSQL database."""
 
 from collections.abc import Callable, Mapping
 

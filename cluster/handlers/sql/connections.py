@@ -12,9 +12,11 @@ A transaction begins with a check that it runs on a primary, and in the database
 No error contains a secret. Must not know: which statements there are. Runs on one event loop.
 """
 
+import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,9 +25,11 @@ import asyncpg
 from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.base.printing import HIDDEN, without_secrets
 from garbagetruck.cluster.handlers import AttemptError
+from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, ConflictError
+from garbagetruck.cluster.handlers.sql import advice
+from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, ConflictError, LeftoverError, with_advice
 from garbagetruck.cluster.handlers.sql.options import SqlOptions, read_password
 from garbagetruck.cluster.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
 from garbagetruck.storage.postgres.address import Address
@@ -39,7 +43,17 @@ MESSAGE_CHARACTERS_MAX = 300
 _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
 _OF_ROWS = (*_CONFLICTS, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
 """What particular rows cause: a foreign key, a value, a trigger's RAISE. Other targets can be cleaned meanwhile."""
+_ERROR_TYPES: Mapping[type[BaseException], type[AttemptError]] = {
+    asyncpg.SerializationError: ConflictError,
+    asyncpg.DeadlockDetectedError: ConflictError,
+    asyncpg.ForeignKeyViolationError: LeftoverError,
+}
+_FOREIGN_KEY_QUERY = re.compile(r' (?P<table>"[^"]+"\."[^"]+") .*?WHERE (?P<condition>\$1\S* OPERATOR\(.*)')
+_FOREIGN_KEY_COLUMN = re.compile(r'OPERATOR\([^)]*\) ("[^"]+")')
+"""The server looks for the rows that refer to a deleted one with such a query, and quotes it in an error's context."""
 _MAY_IDENTIFY = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_control_system()', 'EXECUTE')"
+_DELETION_COUNTERS = """SELECT relation, pg_catalog.pg_stat_get_xact_tuples_deleted(relation) FROM pg_catalog.pg_locks
+WHERE pid = pg_catalog.pg_backend_pid() AND relation IS NOT NULL"""
 _REWRITTEN = """SELECT held.relation::regclass::text
 FROM pg_catalog.pg_locks held LEFT JOIN pg_catalog.pg_class seen ON seen.oid = held.relation
 WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
@@ -61,6 +75,19 @@ class Touched:
     parts: tuple[tuple[str, int], ...]
     """Verb and rows of each part that changes rows; of the SELECT where there is none."""
 
+    @property
+    def removed(self) -> int:
+        """The rows that it has worked off. Beside a DELETE, other parts only keep a count or a copy of them."""
+        for verbs in (("DELETE",), ("UPDATE", "MERGE"), ("INSERT",)):
+            if counts := [rows for verb, rows in self.parts if verb in verbs]:
+                return sum(counts)
+        return 0
+
+    @property
+    def of_batch(self) -> int:
+        """As `removed`, but 0 only if no part has work left. One that keeps a count touches its row even then."""
+        return self.removed or sum(rows for _, rows in self.parts if rows > 1)
+
 
 class Transaction:
     """One transaction on a pooled connection, used by one task."""
@@ -68,6 +95,19 @@ class Transaction:
     def __init__(self, connection: Any, kinds: Mapping[str, ParameterKind]) -> None:
         self._connection = connection
         self._kinds = kinds
+        self.changing_s = 0.0
+        """How long its steps have changed rows. A rollback wastes that work."""
+
+    @contextmanager
+    def timing(self, *, is_changing: bool) -> Iterator[None]:
+        """Add the time of a step to `changing_s`, also if it fails."""
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        try:
+            yield
+        finally:
+            if is_changing:
+                self.changing_s += now_s() - began_s
 
     async def prepare(self, sql: SqlText, *, step: bool = False) -> "Prepared":
         """Prepare a statement, and check that its parameters can be bound. Raises `AttemptError`."""
@@ -81,6 +121,18 @@ class Transaction:
         bound = tuple((name, self._convert(name, type_)) for name, type_ in zip(sql.names, inferred, strict=True))
         return Prepared(prepared, bound)
 
+    async def try_out(self, sql: SqlText, values: Mapping[str, str]) -> Touched:
+        """Run a step, and undo it."""
+        await self._connection.execute("SAVEPOINT trial")
+        prepared = await self.prepare(sql, step=True)
+        touched = await prepared.change(values)
+        await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
+        return touched
+
+    async def deletion_counters(self) -> dict[int, int]:
+        """For each table in use, by its oid: a number that rises with each row that this transaction deletes."""
+        return dict(await self._connection.fetch(_DELETION_COUNTERS))
+
     async def rehearse(self, sql: SqlText) -> None:
         """Plan a statement without running it. That detects missing privileges."""
         explain = await self._connection.prepare(f"EXPLAIN {sql.text}")
@@ -89,7 +141,7 @@ class Transaction:
     async def check_snapshot(self) -> None:
         """Raise `ConflictError` if the statements so far may have missed rows. Their locks prevent a later rewrite."""
         if (name := await self._connection.fetchval(_REWRITTEN)) is not None:
-            raise ConflictError(f"{name} was rewritten or replaced during the transaction; nothing was changed")
+            raise ConflictError(f"{name} was rewritten or replaced during the transaction, which was rolled back")
 
     async def read_database_id(self) -> str:
         """Empty if the server withholds it."""
@@ -166,7 +218,7 @@ class Connections:
             connect_timeout_s=parse_duration_ms(options.connect_timeout) / 1_000,
             answer_timeout_s=statement_ms / 1_000 + ANSWER_MARGIN_S,
             writable=True,
-            harmless=(*_OF_ROWS, AttemptError, Keep, NotYet),
+            harmless=(*_OF_ROWS, AttemptError, Keep, NotStarted, NotYet),
             resets_sessions=True,
             in_transaction={
                 "statement_timeout": str(statement_ms),
@@ -250,6 +302,8 @@ class Connections:
             case asyncpg.LockNotAvailableError():
                 # A table is locked while a text is parsed, so that error has a position in the text; a row's has none.
                 return self._redacted(error, of_target=not (error.position or error.internal_position))
+            case asyncpg.QueryCanceledError():
+                return self._timeout(error)
             case asyncpg.PostgresError():
                 # Class 22 means a bad value. Any other error may be temporary, or can be repaired.
                 retryable = not str(error.sqlstate or "").startswith("22")
@@ -263,6 +317,14 @@ class Connections:
             case _:
                 return None
 
+    def _timeout(self, error: Any) -> AttemptError:
+        """Name the likely cause of a timeout. One in a foreign key's query does not concern other statements."""
+        query = _FOREIGN_KEY_QUERY.search(error.context or "")
+        if query is None:
+            return with_advice(self._redacted(error), advice.ADD_AN_INDEX)
+        columns = ", ".join(_FOREIGN_KEY_COLUMN.findall(query["condition"]))
+        return with_advice(self._redacted(error, of_target=True), advice.index_foreign_key(query["table"], columns))
+
     def _redacted(self, error: BaseException, *, retryable: bool = True, of_target: bool = False) -> AttemptError:
         state = str(getattr(error, "sqlstate", None) or "")
         said = str(error)
@@ -270,5 +332,5 @@ class Connections:
             said = said.replace(error.detail, HIDDEN)  # it may be the whole row
         said = without_secrets(" ".join(said.split()) or type(error).__name__, self._secrets)
         said = said[:MESSAGE_CHARACTERS_MAX] + (f" ({state})" if state else "")
-        kind = ConflictError if isinstance(error, _CONFLICTS) else AttemptError
+        kind = _ERROR_TYPES.get(type(error), AttemptError)
         return kind(said, retryable=retryable, of_target=of_target)

@@ -9,3 +9,12 @@ class ConflictError(AttemptError):
 
 class CommitUnknownError(AttemptError):
     """The commit was sent, and may have taken effect. After any other error nothing has changed."""
+
+
+class LeftoverError(AttemptError):
+    """The steps have left rows: `observe` still finds them, or a foreign key refers to a deleted row."""
+
+
+def with_advice(error: AttemptError, advice: str) -> AttemptError:
+    """The same failure, with a remedy at the end of its message."""
+    return type(error)(f"{error}; {advice}", retryable=error.retryable, of_target=error.of_target)

@@ -10,8 +10,9 @@ Must not know: connections.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from urllib.parse import quote
 
 import msgspec
@@ -29,6 +30,7 @@ from garbagetruck.cluster.handlers.settings import (
     refuse_empty_secret,
     store_options,
 )
+from garbagetruck.cluster.handlers.sql import advice, syntax
 from garbagetruck.cluster.handlers.sql.parameters import (
     BUILT_IN,
     ParameterKind,
@@ -56,13 +58,15 @@ class StepOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """With fewer rows everything is rolled back, and the cleanup becomes a dead letter."""
     rows_max: int = STEP_ROWS_MAX_DEFAULT
     """Likewise with more."""
+    batches_max: int | None = None
+    """If set, the step commits and repeats until it touches no row. It may commit this often."""
 
 
 class StatementOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """What a client may name."""
 
     steps: list[StepOptions]
-    """In this order, in one transaction."""
+    """In this order. They share one transaction, unless one has `batches_max`."""
     parameters: dict[str, ParameterKind] = {}
     """What the client gives, all of it required."""
     target: str = ""
@@ -132,20 +136,6 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     return read
 
 
-def warnings_of(handler: str, options: Mapping[str, object]) -> Iterator[str]:
-    """Warn of valid options that can make a report wrong. Yields nothing for invalid options."""
-    try:
-        statements = read_options(handler, options, SqlOptions).statements
-    except HandlerSettingsError:
-        return
-    for name, statement in statements.items():
-        if not statement.observe:
-            yield (
-                f"handlers.{handler}.statements.{name}: it has no `observe`, so a row that its steps leave (a token"
-                " that is NULL, a trigger that keeps it) is taken for gone; let `observe` select the row"
-            )
-
-
 def _check_address(handler: str, options: SqlOptions) -> None:
     remedy = "write postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE"
 
@@ -181,6 +171,7 @@ STEPS_MAX = 16
 PARAMETERS_MAX = 16
 TARGET_PARTS_MAX = 32
 ROWS_MAX = 1_000_000
+BATCHES_MAX = 1_000_000
 UNLESS_EVERY_MS_MIN = 1_000
 UNLESS_EVERY_MS_MAX = 86_400_000
 
@@ -193,16 +184,39 @@ _CHANGING = frozenset({"DELETE", "UPDATE", "INSERT", "MERGE", "WITH", "SELECT"})
 _READING = frozenset({"SELECT", "WITH"})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Step:
     """One statement of a transaction, and how many rows it may touch."""
 
+    name: str
+    """As in `steps[0]`."""
     sql: SqlText
     rows_min: int
     rows_max: int
+    batches_max: int | None
+
+    @cached_property
+    def only_locks(self) -> bool:
+        return syntax.only_locks(self.sql)
+
+    @property
+    def compares_token(self) -> bool:
+        return FENCING_TOKEN in self.sql.names
+
+    @property
+    def spares_newer_rows(self) -> bool:
+        """Whether it needs no `observe` as its fence."""
+        return self.compares_token or self.only_locks
+
+    @cached_property
+    def single_limit(self) -> int | None:
+        """The LIMIT at which a step without batches may leave rows, if it has one. `LIMIT 1` only picks a row."""
+        if self.batches_max is not None or not syntax.removes_rows(self.sql):
+            return None
+        return min((each for each in syntax.limits(self.sql) if each != 1), default=None)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Statement:
     """What a client names."""
 
@@ -225,10 +239,25 @@ class Statement:
         texts = {"observe": self.observe, "keep_if": self.keep_if, "unless": self.unless}
         return {option: text for option, text in texts.items() if text is not None}
 
+    @cached_property
+    def batched_steps(self) -> tuple[Step, ...]:
+        return tuple(step for step in self.steps if step.batches_max is not None)
+
+    @cached_property
+    def batches_max(self) -> tuple[int, ...]:
+        """That of each batched step. It is empty for a statement that is a single transaction."""
+        return tuple(step.batches_max for step in self.steps if step.batches_max is not None)
+
     @property
+    def compares_tokens(self) -> bool:
+        return all(step.spares_newer_rows for step in self.steps)
+
+    @cached_property
     def is_fenced(self) -> bool:
-        """Whether it spares re-created rows, by `observe` or by tokens."""
-        return self.observe is not None or all(FENCING_TOKEN in step.sql.names for step in self.steps)
+        """Whether it spares re-created rows, by `observe` or by tokens. A count is no fence for batches."""
+        if self.observe is None or (self.batches_max and syntax.selects_only_counts(self.observe)):
+            return self.compares_tokens
+        return True
 
     def values(self, given: Mapping[str, str]) -> dict[str, str]:
         """The client's values, each in its one spelling. Raises `InvalidParametersError`."""
@@ -298,23 +327,52 @@ class _Reader:
         if not 1 <= len(options.steps) <= STEPS_MAX:
             raise self._wrong("steps", f"has {len(options.steps)} entries", f"write 1 to {STEPS_MAX}")
         steps = tuple(self._step(f"steps[{at}]", each) for at, each in enumerate(options.steps))
-        if not options.unfenced and observe is None:
-            for at, step in enumerate(steps):
-                if FENCING_TOKEN not in step.sql.names:
-                    problem = "has no fence: a paused leader could run it on re-created rows"
-                    remedy = "compare a column with :fencing_token, or give `observe`, or say `unfenced = true`"
-                    raise self._wrong(f"steps[{at}]", problem, remedy)
         kinds = dict(options.parameters)
         keep_if = self._sql("keep_if", options.keep_if, _READING, ()) if options.keep_if else None
         unless = self._sql("unless", options.unless, _READING, ()) if options.unless else None
         bounds = UNLESS_EVERY_MS_MIN, UNLESS_EVERY_MS_MAX
         every_ms = read_duration_ms(self.handler, f"statements.{self.name}.unless_every", options.unless_every, *bounds)
-        return Statement(self.name, kinds, self._target_parts(), observe, steps, keep_if, unless, every_ms / 1_000)
+        read = Statement(self.name, kinds, self._target_parts(), observe, steps, keep_if, unless, every_ms / 1_000)
+        self._check_order(read)
+        if not read.is_fenced and not options.unfenced:
+            raise self._missing_fence(read)
+        return read
+
+    def _missing_fence(self, statement: Statement) -> HandlerSettingsError:
+        if statement.observe is not None:
+            return self._wrong("observe", advice.COUNT_IS_NO_IDENTITY, advice.OBSERVE_ONE_ROW)
+        step = next(each for each in statement.steps if not each.spares_newer_rows)
+        problem = "has no fence: a paused leader could run it on re-created rows"
+        remedy = "compare a column with :fencing_token, or give `observe`, or say `unfenced = true`"
+        return self._wrong(step.name, problem, remedy)
+
+    def _check_order(self, statement: Statement) -> None:
+        """A step before a batched one runs in every batch, and is committed with it."""
+        if not statement.batched_steps:
+            return
+        last = statement.batched_steps[-1]
+        for step in statement.steps[: statement.steps.index(last)]:
+            if step.batches_max is None and syntax.changes_rows(step.sql):
+                problem = f"changes rows, and would run in every batch of {last.name}"
+                raise self._wrong(
+                    step.name, problem, "move it behind the steps with `batches_max`, or give it one, too"
+                )
 
     def _step(self, option: str, step: StepOptions) -> Step:
         if not 0 <= step.rows_min <= step.rows_max <= ROWS_MAX:
-            raise self._wrong(option, "has invalid row bounds", f"0 <= rows_min <= rows_max <= {ROWS_MAX}")
-        return Step(self._sql(option, step.sql, _CHANGING, tuple(BUILT_IN)), step.rows_min, step.rows_max)
+            remedy = f"0 <= rows_min <= rows_max <= {ROWS_MAX}; more rows need a LIMIT and `batches_max`"
+            raise self._wrong(option, "has invalid row bounds", remedy)
+        sql = self._sql(option, step.sql, _CHANGING, tuple(BUILT_IN))
+        if step.batches_max is not None:
+            if not 1 <= step.batches_max <= BATCHES_MAX:
+                raise self._wrong(f"{option}.batches_max", "is out of bounds", f"write 1 to {BATCHES_MAX}")
+            if step.rows_min:
+                problem = "cannot be combined with batches_max, because the last batch touches no row"
+                raise self._wrong(f"{option}.rows_min", problem, "remove it")
+            if not syntax.changes_rows(sql):
+                problem = "is set for a plain SELECT, whose rows do not show whether anything is left"
+                raise self._wrong(f"{option}.batches_max", problem, "give it to the step that deletes the rows")
+        return Step(option, sql, step.rows_min, step.rows_max, step.batches_max)
 
     def _sql(self, option: str, written: str, verbs: frozenset[str], built_in: tuple[str, ...]) -> SqlText:
         try:
@@ -372,6 +430,7 @@ def stores_of(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
             parameters=written.parameters,
             target="/".join(catalogue.statements[name].target_parts),
             steps=[(canonical_sql(step.sql), step.rows_min, step.rows_max) for step in written.steps],
+            batches_max={step.name: step.batches_max for step in catalogue.statements[name].batched_steps},
             observe=canonical_sql(written.observe),
             keep_if=canonical_sql(written.keep_if),
             unless=canonical_sql(written.unless),

@@ -15,7 +15,7 @@ import enum
 import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
 from types import MappingProxyType
 
@@ -170,6 +170,8 @@ class SqlText:
     """Its first word, in capitals; "" when there is none."""
     has_changing_parts: bool = False
     """Whether a part of its WITH may change rows, which the server leaves out of the count that it reports."""
+    code: str = field(default="", compare=False)
+    """The text with a space for each comment, string, quoted name and placeholder."""
 
     def as_text(self) -> "SqlText":
         """This query with each row as one text. The driver's Python values lose differences, and some fail."""
@@ -197,7 +199,8 @@ def read_sql(written: str) -> SqlText:
         raise SqlTextError("holds no statement", "write one")
     first = _FIRST_WORD.match(statement)
     verb = first.group(1).upper() if first else ""
-    return SqlText("".join(text), tuple(names), verb, verb == "WITH" and bool(_CHANGING_PART.search(statement)))
+    has_changing_parts = verb == "WITH" and bool(_CHANGING_PART.search(statement))
+    return SqlText("".join(text), tuple(names), verb, has_changing_parts, statement)
 
 
 def canonical_sql(written: str) -> str:

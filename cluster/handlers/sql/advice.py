@@ -1,0 +1,23 @@
+"""The remedies that the `sql` handler names in its errors and warnings. A test follows each of them."""
+
+COUNT_IS_NO_IDENTITY = "selects only a count, which can be the same for new rows"
+OBSERVE_ONE_ROW = "select the token or xmin of the parent's row, or of the last row with ORDER BY … DESC LIMIT 1"
+REPEAT_IT = "give it `batches_max`, so that it repeats until no row is left"
+LIMIT_THE_BATCH = "give the step a LIMIT, and a `rows_max` that is at least as high"
+ALLOW_MORE_ROWS = "if so many rows are right, raise `rows_max`, or give the step a LIMIT and `batches_max`"
+ALLOW_MORE_BATCHES = "if the statement is right, `garbagetruck cleanup retry` allows as many batches again"
+SHARE_THE_NAME = "set `database` in the new handler to that of the old one, which by default is the old handler's name"
+LOCK_FIRST = (
+    "if a step or a trigger changes a busy row, such as a counter, lock that row in a first step: SELECT … FOR UPDATE"
+)
+ADD_AN_INDEX = (
+    "the likely cause is a missing index, for the statement's WHERE or for a foreign key that refers to its rows; very"
+    " many rows need a LIMIT and `batches_max`"
+)
+
+
+def index_foreign_key(table: str, columns: str) -> str:
+    return (
+        f"the likely cause is a foreign key or cascade without an index: CREATE INDEX ON {table} ({columns}); if it has"
+        " one, delete those rows in an earlier step with `batches_max`"
+    )

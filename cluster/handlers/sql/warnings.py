@@ -1,0 +1,49 @@
+"""What `config check` says about statements that are valid, but may not do what their author meant."""
+
+from collections.abc import Iterator, Mapping
+
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options
+from garbagetruck.cluster.handlers.sql import advice, syntax
+from garbagetruck.cluster.handlers.sql.options import Catalogue, SqlOptions, Statement, Step
+
+
+def warnings_of(handler: str, options: Mapping[str, object]) -> Iterator[str]:
+    """Yield the warnings about a handler's statements. Invalid options give none, since they are reported as errors."""
+    try:
+        catalogue = Catalogue(handler, read_options(handler, options, SqlOptions))
+    except HandlerSettingsError:
+        return
+    for name, statement in catalogue.statements.items():
+        key = f"handlers.{handler}.statements.{name}"
+        for warning in _of_observe(statement):
+            yield f"{key}: {warning}"
+        for step in statement.steps:
+            for warning in _of_step(statement, step):
+                yield f"{key}.{step.name}: {warning}"
+
+
+def _of_observe(statement: Statement) -> Iterator[str]:
+    if statement.observe is None:
+        yield (
+            "it has no `observe`, so a row that its steps leave (a token that is NULL, a trigger that keeps it) is"
+            " taken for gone; let `observe` select the row"
+        )
+    elif syntax.selects_only_counts(statement.observe):
+        yield f"its `observe` {advice.COUNT_IS_NO_IDENTITY}; {advice.OBSERVE_ONE_ROW}"
+    elif statement.batches_max and syntax.selects_only_constants(statement.observe) and not statement.compares_tokens:
+        yield f"its `observe` selects a constant, which cannot tell old rows from new ones; {advice.OBSERVE_ONE_ROW}"
+
+
+def _of_step(statement: Statement, step: Step) -> Iterator[str]:
+    if step.single_limit is not None:
+        yield f"it has a LIMIT, but runs only once; {advice.REPEAT_IT}"
+    if step.batches_max is None:
+        return
+    limits = syntax.limits(step.sql)
+    if not limits or min(limits) > step.rows_max:
+        yield f"a batch may touch more rows than its rows_max of {step.rows_max}; {advice.LIMIT_THE_BATCH}"
+    if syntax.skips_locked_rows(step.sql):
+        yield "with SKIP LOCKED, a batch can be empty while rows are left; remove these words"
+    later = statement.steps[statement.steps.index(step) + 1 :]
+    if not step.compares_token and any(each.compares_token for each in later):
+        yield "its batches commit before a later step compares :fencing_token; compare the token in this step, too"
