@@ -7,7 +7,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.model import BatchProgress, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
 from tests.support.machine_driver import MachineDriver
@@ -76,6 +76,14 @@ class MachineLedger(Ledger):
     @override
     def has_lost_keeps(self) -> bool:
         return False
+
+    @override
+    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+        return self.driver.machine.batch_progress(resource)
+
+    @override
+    def may_continue(self, key: ResourceKey, token: int) -> bool:
+        return self.driver.machine.may_continue(key, token)
 
     @override
     def is_kept(self, target: str) -> bool:

@@ -11,13 +11,17 @@ from tests.integration.ports import reserved_port
 from tests.support.waiting import eventually
 
 
+def pooler(database, reachable_folder, mode, dropped=""):
+    return pooler_of(database.server, f"r{database.schema}", reachable_folder, mode, dropped)
+
+
 @asynccontextmanager
-async def pooler(database, reachable_folder, mode, dropped=""):
+async def pooler_of(server, role, reachable_folder, mode, dropped=""):
     """Runs one with a single server connection for each user, which all clients share. Gives its port."""
     program = programs.program("pgbouncer")
-    server, folder = database.server, reachable_folder / secrets.token_hex(4)
+    folder = reachable_folder / secrets.token_hex(4)
     folder.mkdir()
-    users = {USER: server.password_file.read_text(), f"r{database.schema}": "of-a-reader"}
+    users = {USER: server.password_file.read_text(), role: "of-a-reader"}
     (folder / "users").write_text("".join(f'"{name}" "{password}"\n' for name, password in users.items()))
     port = reserved_port()
     (folder / "ini").write_text(

@@ -14,7 +14,7 @@ from garbagetruck.cluster.handlers.interface import (
     ObservationError,
     Verdict,
 )
-from garbagetruck.cluster.handlers.sql import handler as sql_handler
+from garbagetruck.cluster.handlers.sql import queries
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, FENCED, HERE, OBSERVE, Database, account, attempt, problems_of
 from tests.integration.cleanup.held_wire import HeldWire
@@ -258,7 +258,7 @@ async def test_attempts_queue_for_connections(database: Database) -> None:
 
 
 async def test_observed_row_count_is_bounded(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sql_handler, "OBSERVED_ROWS_MAX", 2)
+    monkeypatch.setattr(queries, "OBSERVED_ROWS_MAX", 2)
     many = "SELECT generate_series(1, 1000000000) WHERE 0 < CAST(:id AS bigint)"
     async with database.handler(database.statement(BARE, observe=many)) as handler:
         with pytest.raises(ObservationError, match="more than 2 rows") as caught:

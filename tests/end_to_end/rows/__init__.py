@@ -1,0 +1,1 @@
+"""Rows in batches, with real nodes and a real PostgreSQL."""
