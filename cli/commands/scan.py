@@ -32,6 +32,7 @@ from garbagetruck.cli.scan.guards import Doubt
 from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
 from garbagetruck.cli.scan.inventory import SAMPLES_MAX, Inventory, ThingClass
 from garbagetruck.cli.scan.objects import Objects
+from garbagetruck.cli.scan.running import output_of
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, keep_commands
 
@@ -158,7 +159,7 @@ def _compare(invocation: Invocation, comparison: Comparison, used: list[Referenc
 
 
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
-    opened = used.opened or used.reading.open(stack.enter_context(inputs.output_of(used.argv)))
+    opened = used.opened or used.reading.open(stack.enter_context(output_of(used.argv, note)))
     comparison.inventory.begin_list(opened.summary)
     with used.reading.naming_errors(), _progress("references") as advance:
         call(invocation, partial(comparison.read_references, opened.rows, advance=advance))

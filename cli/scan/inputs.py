@@ -1,4 +1,4 @@
-"""Opens the files of a scan, and runs the command that prints the references. Everything here raises `ScanError`.
+"""Opens the files of a scan. Everything here raises `ScanError`.
 
 A pipe is copied to a temporary file first, so that its writer, often a database, does not wait for the scan, and so
 that it can be read twice.
@@ -7,7 +7,6 @@ that it can be read twice.
 import os
 import shutil
 import stat
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -100,7 +99,7 @@ class Input:
         self._path, self._status = path, self._examine()
         self.modified_s = self._status.st_mtime if self._status else None
         """None for a pipe."""
-        self.file: IO[bytes] = self._given if self._status else stack.enter_context(_spooled(self._given))
+        self.file: IO[bytes] = self._given if self._status else stack.enter_context(spooled(self._given))
 
     def _examine(self) -> os.stat_result | None:
         try:
@@ -147,24 +146,7 @@ def open_references(
         yield References(readings[-1], argv=argv)
 
 
-@contextmanager
-def output_of(argv: Sequence[str]) -> Iterator[IO[bytes]]:
-    """All that a command has printed, once it has succeeded."""
-    with ExitStack() as stack:
-        try:
-            process = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.PIPE))  # noqa: S603  # the user's own
-        except OSError as error:
-            raise ScanError(f"{argv[0]} cannot be started: {error.strerror}") from error
-        stack.callback(process.terminate)
-        assert process.stdout is not None
-        file = stack.enter_context(_spooled(process.stdout))
-        if code := process.wait():
-            how = f"exit code {code}" if code > 0 else f"signal {-code}"
-            raise ScanError(f"{argv[0]} ended with {how}, so its references may be incomplete; mend it, and scan again")
-        yield file
-
-
-def _spooled(pipe: IO[bytes]) -> IO[bytes]:
+def spooled(pipe: IO[bytes]) -> IO[bytes]:
     try:
         with ExitStack() as stack:
             file = stack.enter_context(tempfile.TemporaryFile())
