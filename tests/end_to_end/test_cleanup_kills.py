@@ -261,12 +261,12 @@ async def test_kill_between_steps_still_cleans_both(rig, point):
 
 @pytest.mark.long
 @pytest.mark.parametrize("handler", ["blobs"])
-async def test_row_stays_while_object_delete_fails(rig):
+async def test_row_stays_while_object_is_held(rig):
     store, bucket = rig.bucket.client, rig.bucket.name
     await store.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
     await store.put_object(Bucket=bucket, Key="42", Body=b"evidence", ObjectLockLegalHoldStatus="ON")
     with process(rig, ["-m", "garbagetruck.cluster.node", "--bootstrap"]):
         async with talking_to(rig) as truck:
             await truck.release((await upload(rig, truck, 42)).id)
-            await wait_for_upload(truck, lambda each: each.attempts > 1 and each.last_error)
+            await wait_for_upload(truck, lambda each: each.outcome == "not_yet")
     assert await rig.left("blobs") == await rig.left("orders") == {"42"}

@@ -46,6 +46,8 @@ _OPERATIONS = {
     "delete_object": ("DELETE", ""),
     "delete_objects": ("POST", "delete"),
     "get_bucket_versioning": ("GET", "versioning"),
+    "get_object_legal_hold": ("GET", "legal-hold"),
+    "get_object_retention": ("GET", "retention"),
     "head_bucket": ("HEAD", ""),
     "head_object": ("HEAD", ""),
     "list_multipart_uploads": ("GET", "uploads"),
@@ -55,6 +57,8 @@ _OPERATIONS = {
     "put_object": ("PUT", ""),
 }
 """Each one's method, and the beginning of its query."""
+_OPTIONAL = frozenset({"get_object_legal_hold", "get_object_retention"})
+"""The account need not be allowed these operations, so their denial is no reason to read the credentials again."""
 _HEADERS = frozenset({"If-Match", "x-goog-if-generation-match"})
 """The arguments that are no part of the query."""
 
@@ -150,7 +154,7 @@ class StoreConnection:
         if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":  # its refusal does not say why
             return answer
         refused = refusal(operation, answer.fields, answer.status, answer.headers)
-        if refused.denied and not refused.of_target:
+        if refused.denied and not refused.of_target and operation not in _OPTIONAL:
             self._account.is_stale = True
         raise refused
 

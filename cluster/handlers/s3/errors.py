@@ -3,9 +3,12 @@
 Must not know: claims.
 """
 
+import math
+import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from http import HTTPStatus
 
 from typing_extensions import override
@@ -28,6 +31,28 @@ _CONFLICTS = frozenset({409, 412, 423})
 _DELETIONS = frozenset({"delete_object", "delete_objects", "abort_multipart_upload"})
 _DENIED = frozenset({"AccessDenied", "ExpiredToken", "InvalidToken", "TokenRefreshRequired"})
 """These may come without the status 403: an entry in the answer to a batch has no status, and a bad token has 400."""
+_NAMES_LOCK = re.compile(
+    "Access Denied because object protected by object lock|forbidden by object lock|Object is WORM protected",
+    re.IGNORECASE,
+)
+"""How the messages of AWS, Ceph and MinIO begin. Their codes do not tell a lock from other refusals."""
+_NAMES_PERMISSION = "is not authorized to"
+"""In AWS's message for a missing permission."""
+
+
+@dataclass(frozen=True, slots=True)
+class Lock:
+    """A retention or hold that keeps the store from deleting an object."""
+
+    kind: str
+    """Completes the sentence "the object is under ..."."""
+    until_s: float = math.inf
+    """When it ends, in seconds since 1970. Infinite if no end is known."""
+    is_irrevocable: bool = False
+    """Whether it is known that nobody can lift it early."""
+
+
+UNKNOWN_LOCK = Lock("Object Lock")
 
 
 @dataclass(eq=False)
@@ -46,6 +71,10 @@ class StoreError(Exception):
     may_have_acted: bool = False
     """With `put_off`: the store has asked for no delay, so it may have broken off in the middle of the request."""
     again_in_s: float | None = None
+    lock: Lock | None = None
+    """The lock because of which a deletion was refused."""
+    may_be_lock: bool = False
+    """A deletion was denied without a reason. SeaweedFS answers so for a lock, and for a missing permission."""
 
     @override
     def __str__(self) -> str:
@@ -82,6 +111,7 @@ def refusal(
     again_in_s = retry_after_s(headers or {}, time.time())
     asks_for_delay = code == "SlowDown" or is_put_off(status, again_in_s)
     is_unavailable = code == "ServiceUnavailable" or status == HTTPStatus.SERVICE_UNAVAILABLE
+    is_protected = operation in ("delete_object", "delete_objects") and code in _PROTECTED
     return StoreError(
         said,
         retryable=code not in _FOR_GOOD,
@@ -90,7 +120,29 @@ def refusal(
         put_off=asks_for_delay or is_unavailable,
         may_have_acted=is_unavailable and not asks_for_delay,
         again_in_s=again_in_s,
+        lock=_named_lock(details) if is_protected else None,
+        may_be_lock=is_protected and _NAMES_PERMISSION not in details.get("Message", ""),
     )
+
+
+def _named_lock(details: Mapping[str, str]) -> Lock | None:
+    """The lock that a refusal names. Only Google's has a date, at the end of its text."""
+    message = details.get("Message", "")
+    if details["Code"] == "ObjectUnderActiveHold":
+        return Lock("a hold")
+    if details["Code"] == "RetentionPolicyNotMet":
+        text = details.get("Details") or message
+        date = text.rpartition(" until ")[2].strip(". \n")
+        return Lock("retention", parse_date_s(date) or math.inf)
+    return UNKNOWN_LOCK if _NAMES_LOCK.match(message) else None
+
+
+def parse_date_s(text: str) -> float | None:
+    """An ISO 8601 time in seconds since 1970, or None if the text is no such time."""
+    try:
+        return datetime.fromisoformat(text).timestamp()
+    except ValueError:
+        return None
 
 
 def one_line(text: str) -> str:

@@ -36,6 +36,7 @@ from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, 
 from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
+from garbagetruck.cluster.handlers.s3.locks import Locks
 from garbagetruck.cluster.handlers.s3.looks import Looks, Shared
 from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate, stores_of
 from garbagetruck.cluster.handlers.s3.probes import Probes
@@ -71,6 +72,7 @@ class S3Handler(BatchHandler):
         self._store = Store(self._connection, options.fence)
         self._probes = Probes(self._connection, self._store, options)
         self._batches = Batches(self._store, self._probes)
+        self._locks = Locks(self._store)
         self._looks = Looks(self._store, options)
         self._heeds_conditions: set[str] = set()
         """Buckets that were seen to refuse a deletion whose condition does not hold."""
@@ -174,6 +176,7 @@ class S3Handler(BatchHandler):
             first_prefix = self._options.buckets[bucket][0]
             of_target = error.of_target or (error.denied and await self._problem_with(bucket, first_prefix) is None)
             raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
+        await self._locks.raise_if_locked(listing.place, listing.identity)
         if listing.found and listing.is_complete and not listing.uploads and self._store.frees(listing.place.bucket):
             return interface.SizedIdentity(listing.identity, sum(each.size for each in listing.found))
         return listing.identity
@@ -195,7 +198,7 @@ class S3Handler(BatchHandler):
                 of_target=error.of_target,
                 untouched=True,
             )
-        removal = Removal(self._store, self._batches, listing.place, call)
+        removal = Removal(self._store, self._batches, self._locks, listing.place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
         if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             result = await self._look_again(listing) or result

@@ -25,7 +25,15 @@ from typing import Any
 from xml.sax.saxutils import escape
 
 from garbagetruck.cluster.handlers.s3.connection import Answer, Fields, StoreConnection
-from garbagetruck.cluster.handlers.s3.errors import NO_VERSION_IDS, GoneError, StoreError, UnfencedError, refusal
+from garbagetruck.cluster.handlers.s3.errors import (
+    NO_VERSION_IDS,
+    GoneError,
+    Lock,
+    StoreError,
+    UnfencedError,
+    parse_date_s,
+    refusal,
+)
 from garbagetruck.cluster.handlers.s3.options import Fence, Place
 
 PAGE_MAX = 1_000
@@ -372,6 +380,36 @@ class Store:
         self._is_google, self._is_amazon = server == "UploadServer", server == "AmazonS3"
         self.is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
 
+    # -- locks --------------------------------------------------------------------------------------------------
+
+    def now_s(self) -> float:
+        """The store's time in seconds since 1970, or a little less. It decides when a retention ends."""
+        if math.isnan(self._clock_ahead_s):
+            return time.time()
+        return time.monotonic() + self._clock_ahead_s
+
+    async def lock_of(self, bucket: str, found: ObjectVersion) -> Lock | None:
+        """The lock that prevents this deletion. None if there is none, or it cannot be read."""
+        if self._fence != "version" or found.is_marker:  # Object Lock does not apply to delete markers
+            return None
+        hold = await self._read_lock("get_object_legal_hold", bucket, found)
+        if hold.get("Status") == "ON":
+            return Lock("a legal hold")
+        retention = await self._read_lock("get_object_retention", bucket, found)
+        mode = retention.get("Mode", "").lower()
+        until_s = parse_date_s(retention.get("RetainUntilDate", ""))
+        if not mode or until_s is None or until_s < self.now_s():
+            return None
+        return Lock(f"{mode} retention", until_s, is_irrevocable=mode == "compliance")
+
+    async def _read_lock(self, operation: str, bucket: str, found: ObjectVersion) -> Fields:
+        await self.wait_for_turn()
+        try:
+            answer = await self._connection.request(operation, bucket, found.key, {"versionId": found.version_id})
+        except StoreError:  # also the answer if there is no such lock, with another code at each store
+            return {}
+        return answer.fields
+
     # -- removing -----------------------------------------------------------------------------------------------
 
     def frees(self, bucket: str) -> bool | None:
@@ -454,7 +492,7 @@ def _outcomes(
         if (error := errors.get((found.key, found.version_id))) is not None:
             return False if isinstance(error, GoneError) else error
         if (error := errors.get((found.key, ""))) is not None:  # it does not say which version it means
-            return error
+            return replace(error, lock=None)
         return (found.key, found.version_id) in deleted or UnlistedError("delete_objects: the answer omits the object")
 
     return {each: outcome(each) for each in batch}
