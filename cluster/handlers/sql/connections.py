@@ -113,7 +113,8 @@ class Transaction:
         """Prepare a statement, and check that its parameters can be bound. Raises `AttemptError`."""
         # EXPLAIN ANALYZE runs the statement, and reports the rows of each of its parts.
         counted = "EXPLAIN (ANALYZE, VERBOSE, TIMING OFF, FORMAT JSON) " if step and sql.has_changing_parts else ""
-        prepared = await self._connection.prepare(counted + sql.text)
+        # A named statement would cost a further round trip to close. A cached one could get a plan for average values.
+        prepared = await self._connection.prepare(counted + sql.text, name="")
         inferred = [each.name for each in prepared.get_parameters()]
         if len(inferred) != len(sql.names):
             message = "the server found other parameters in it than we did; write it more plainly"
@@ -163,7 +164,7 @@ class Transaction:
 
 
 class Prepared:
-    """A prepared statement, valid within its transaction."""
+    """A prepared statement, valid until its transaction runs another one."""
 
     def __init__(self, prepared: Any, bound: tuple[tuple[str, Convert], ...]) -> None:
         self._prepared = prepared
@@ -179,10 +180,12 @@ class Prepared:
         rows = max(map(_rows_of, plans), default=0)
         return Touched(rows, tuple(_changes_in(plans)) or (("SELECT", rows),))
 
-    async def rows(self, values: Mapping[str, str], limit: int) -> list[tuple[object, ...]]:
-        """Its rows, `limit` at most."""
-        cursor = await self._prepared.cursor(*self._arguments(values))
-        return [tuple(row) for row in await cursor.fetch(limit)]
+    async def rows(self, values: Mapping[str, str]) -> list[tuple[object, ...]]:
+        return [tuple(row) for row in await self._prepared.fetch(*self._arguments(values))]
+
+    async def first_row(self, values: Mapping[str, str]) -> tuple[object, ...] | None:
+        row = await self._prepared.fetchrow(*self._arguments(values))
+        return None if row is None else tuple(row)
 
     def _arguments(self, values: Mapping[str, str]) -> list[object]:
         return [convert(values[name]) for name, convert in self._bound]

@@ -173,10 +173,10 @@ class SqlText:
     code: str = field(default="", compare=False)
     """The text with a space for each comment, string, quoted name and placeholder."""
 
-    def as_text(self) -> "SqlText":
+    def as_text(self, rows_max: int) -> "SqlText":
         """This query with each row as one text. The driver's Python values lose differences, and some fail."""
         query = f"SELECT ROW(observed.*)::pg_catalog.text FROM ({self.text}\n) AS observed"  # noqa: S608 - no value
-        return replace(self, text=query)
+        return replace(self, text=f"{query} LIMIT {rows_max}")
 
 
 def read_sql(written: str) -> SqlText:

@@ -40,8 +40,8 @@ async def identity(transaction: Transaction, statement: Statement, values: Mappi
     """
     if statement.observe is None:
         return NOT_OBSERVED
-    prepared = await transaction.prepare(statement.observe.as_text())
-    rows = await prepared.rows(values, OBSERVED_ROWS_MAX + 1)
+    prepared = await transaction.prepare(statement.observe.as_text(OBSERVED_ROWS_MAX + 1))
+    rows = await prepared.rows(values)
     if not rows:
         return ABSENT
     if len(rows) > OBSERVED_ROWS_MAX:
@@ -57,7 +57,7 @@ async def _first_row(
     if query is None:
         return None
     prepared = await transaction.prepare(query)
-    return next(iter(await prepared.rows(values, 1)), None)
+    return await prepared.first_row(values)
 
 
 def _reason_in(row: tuple[object, ...]) -> str:
