@@ -223,14 +223,16 @@ def _trash_times(record: Resource | Tombstone) -> Iterator[int]:
 
 def progress_of(resource: Resource, machine: Queries, clock_ms: int | None = None) -> str:
     """How far its cleanup has come, as a sentence; empty at first. With `clock_ms`, it names the next attempt."""
-    parts = (_deleted_rows(resource, machine), _last_answer(resource, machine.answer(resource), clock_ms))
+    parts = (_deleted_part(resource, machine), _last_answer(resource, machine.answer(resource), clock_ms))
     return "; ".join(filter(None, parts))
 
 
-def _deleted_rows(resource: Resource, machine: Queries) -> str:
+def _deleted_part(resource: Resource, machine: Queries) -> str:
     progress = machine.batch_progress(resource)
     if progress is None:
-        return ""
+        answer = machine.answer(resource)
+        is_interrupted = answer is not None and answer.begun and answer.kind is AnswerKind.NOT_YET
+        return "possibly partly deleted" if is_interrupted else ""
     if not progress.batches:
         return "possibly partly deleted: a batch of rows may have committed"
     return f"partly deleted: {sentences.rows_in_batches(progress)} so far"
@@ -568,7 +570,7 @@ def _summary_of_resource(resource: Resource, told: Story, view: ReadView) -> str
         done = counted(resource.interrupted.step, "cleanup")
         since += f", with {done} done before a restore; the first one runs again"
     progress = _last_answer(resource, told.answer, clock_ms)
-    deleted = _deleted_rows(resource, view.machine)
+    deleted = _deleted_part(resource, view.machine)
     partly = f"; {deleted}" if deleted else ""
     if resource.state is ResourceState.CLAIMED and resource.claim is not None:
         before = f"; before that: {progress}" if progress else ""

@@ -21,7 +21,9 @@ _COUNT = re.compile(r"\s*(?:pg_catalog\.)?count\s*\([^()]*\)(?:\s*::\s*\w+)?(?:\
 _AGGREGATE = re.compile(r"\b(?:count|min|max|sum|avg|\w+_agg)\s*\(", _FLAGS)
 _GROUPS = re.compile(r"\b(?:GROUP\s+BY|HAVING|OVER)\b|\(\s*SELECT\b", _FLAGS)
 _CONSTANT = re.compile(r"\s*(?:\d+|true)\s*", _FLAGS)
-_LIMIT = re.compile(r"\b(?:LIMIT|FETCH\s+(?:FIRST|NEXT))\b(?!\s+(?:ALL|ROWS?)\b)\s*(\d[\d_]{0,18})?", _FLAGS)
+_LIMIT = re.compile(
+    r"\b(?:LIMIT|FETCH\s+(?:FIRST|NEXT))\b(?!\s+(?:ALL|ROWS?)\b)\s*(?:\(\s*SELECT\s+)?(\d[\d_]{0,18})?", _FLAGS
+)
 _SKIP_LOCKED = re.compile(r"\bSKIP\s+LOCKED\b", _FLAGS)
 
 

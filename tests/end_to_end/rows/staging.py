@@ -61,6 +61,13 @@ class Staging:
             query = f"SELECT NOT EXISTS (SELECT FROM staged_rows WHERE job = {job} AND line = {line})"
             await eventually(lambda: connection.fetchval(query), PATIENCE_S)
 
+    @asynccontextmanager
+    async def blocked_at(self, job, line):
+        """Within the block, no batch can delete this row."""
+        async with self.connection() as connection, connection.transaction():
+            await connection.execute(f"SELECT FROM staged_rows WHERE job = {job} AND line = {line} FOR SHARE")
+            yield
+
     async def restart(self):
         await asyncio.to_thread(self.server.stop)
         await asyncio.to_thread(self.server.start)
@@ -84,10 +91,14 @@ async def cleaning(folder, dsn, handler=staging_recipe.HANDLER, nodes=3):
     handlers = folder / "handlers.toml"
     handlers.write_text(handler)
     options = {"handlers": handlers, "environ": {"STAGING_DSN": dsn}, "storage": folder / "storage"}
-    with LocalCluster(folder / "cluster", nodes=nodes, **options) as cluster:
+    cluster = LocalCluster(folder / "cluster", nodes=nodes, **options)
+    try:
+        await asyncio.to_thread(cluster.start)  # a relay on this loop has to serve meanwhile
         async with garbagetruck.connect(cluster.endpoints) as truck:
             await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
             yield cluster, truck
+    finally:
+        await asyncio.to_thread(cluster.stop)
 
 
 async def load(truck, staging, job, rows):

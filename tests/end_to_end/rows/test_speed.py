@@ -22,7 +22,7 @@ WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
 
 async def measured(staging, job, work):
     """The seconds and the bytes of WAL that it takes to delete a job. Afterwards the tables are as new."""
-    await staging.execute("ANALYZE; CHECKPOINT")
+    await staging.execute("CHECKPOINT")
     wal_before = await staging.value(WAL)
     began_s = time.monotonic()
     await work()

@@ -16,8 +16,8 @@ def pooler(database, reachable_folder, mode, dropped=""):
 
 
 @asynccontextmanager
-async def pooler_of(server, role, reachable_folder, mode, dropped=""):
-    """Runs one with a single server connection for each user, which all clients share. Gives its port."""
+async def pooler_of(server, role, reachable_folder, mode, dropped="", size=1):
+    """Runs one with `size` server connections for each user, which all clients share. Gives its port."""
     program = programs.program("pgbouncer")
     folder = reachable_folder / secrets.token_hex(4)
     folder.mkdir()
@@ -27,7 +27,7 @@ async def pooler_of(server, role, reachable_folder, mode, dropped=""):
     (folder / "ini").write_text(
         f"[databases]\npostgres = host={HOST} port={server.port}\n[pgbouncer]\nlisten_addr = {HOST}\n"
         f"listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {folder}/users\n"
-        f"pool_mode = {mode}\ndefault_pool_size = 1\nignore_startup_parameters = {dropped}\n"
+        f"pool_mode = {mode}\ndefault_pool_size = {size}\nignore_startup_parameters = {dropped}\n"
     )
     runs_as = account_for_server()
     for path in (folder, *folder.iterdir()):

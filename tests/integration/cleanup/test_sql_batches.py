@@ -254,6 +254,9 @@ async def test_recipe_deletes_its_job_and_spares_a_refilled_one(database, has_pa
         await application.execute(
             f"INSERT INTO jobs VALUES (7, 1), (8, 1); {rows.format(7, 10_001)}; {rows.format(8, 5)}"
         )
+        (batch,) = (each["sql"] for each in written["steps"] if "batches_max" in each)
+        plan = await application.fetch("EXPLAIN " + batch.replace(":job", "7").replace(":fencing_token", "100"))
+        assert "Sort" not in " ".join(line for (line,) in plan), "a job without statistics is sorted for each batch"
         assert await problems_of(database, written, dsn=dsn_of(database)) == []
         assert (await attempt(handler, job)).verdict is Verdict.GOES_ON
         stale = call_of(handler, job, identity=await handler.observe(job))

@@ -10,7 +10,6 @@ import sys
 import tempfile
 from contextlib import AsyncExitStack
 from pathlib import Path
-from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -18,7 +17,7 @@ import pytest
 from garbagetruck.storage.embedded.server import HOST, EmbeddedPostgres
 from tests import programs
 from tests.architecture.checkout import ROOT
-from tests.integration.cleanup.pooler import pooler
+from tests.integration.cleanup.pooler import pooler_of
 
 NAMES = [f"{each}.jpg" for each in range(10)]
 SCHEMA = """
@@ -71,11 +70,10 @@ def _application(site, server, monkeypatch):
 
 @pytest.fixture
 def use_pgbouncer(server, folder, monkeypatch):
-    database = SimpleNamespace(server=server, schema="reader".removeprefix("r"))  # it admits "r" + schema
     stack = AsyncExitStack()
 
     def start(mode, dropped=""):
-        port = loop.run_until_complete(stack.enter_async_context(pooler(database, folder, mode, dropped)))
+        port = loop.run_until_complete(stack.enter_async_context(pooler_of(server, "reader", folder, mode, dropped)))
         monkeypatch.setenv("PGPORT", str(port))
 
     loop = asyncio.new_event_loop()

@@ -121,3 +121,10 @@ def test_claim_that_was_not_used_leaves_no_trace(driver):
     report(driver, claim(driver), ReportResult.NOT_ATTEMPTED, None)
     assert progress(driver) is None
     assert driver.resource().is_intact
+
+
+def test_i13_wait_after_other_progress_still_tells_of_it(driver):
+    driver.one(driver.reporting(driver.claim().token, ReportResult.GOES_ON))
+    driver.one(driver.postponing(because="the rest is retained"))
+    told = translate.progress_of(driver.resource(), driver.machine)
+    assert told == "possibly partly deleted; not yet, because the rest is retained"
