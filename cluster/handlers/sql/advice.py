@@ -6,6 +6,11 @@ REPEAT_IT = "give it `batches_max`, so that it repeats until no row is left"
 LIMIT_THE_BATCH = "give the step a LIMIT, and a `rows_max` that is at least as high"
 ALLOW_MORE_ROWS = "if so many rows are right, raise `rows_max`, or give the step a LIMIT and `batches_max`"
 ALLOW_MORE_BATCHES = "if the statement is right, `garbagetruck cleanup retry` allows as many batches again"
+SELECT_WHAT_GOES = "put every condition before the LIMIT, and write a soft delete as an UPDATE"
+RUN_IT_ONCE = (
+    "if it copies or counts the deleted rows, join it to their step: WITH gone AS (DELETE … RETURNING *) INSERT …;"
+    " otherwise move it behind the batched steps, where those rows are gone"
+)
 SHARE_THE_NAME = "set `database` in the new handler to that of the old one, which by default is the old handler's name"
 LOCK_FIRST = (
     "if a step or a trigger changes a busy row, such as a counter, lock that row in a first step: SELECT … FOR UPDATE"

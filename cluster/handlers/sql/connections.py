@@ -15,8 +15,9 @@ No error contains a secret. Must not know: which statements there are. Runs on o
 import asyncio
 import json
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,7 +42,8 @@ ISOLATION = "repeatable_read"
 MESSAGE_CHARACTERS_MAX = 300
 
 _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
-_OF_ROWS = (*_CONFLICTS, asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
+_OF_VALUES = (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
+_OF_ROWS = (*_CONFLICTS, *_OF_VALUES)
 """What particular rows cause: a foreign key, a value, a trigger's RAISE. Other targets can be cleaned meanwhile."""
 _ERROR_TYPES: Mapping[type[BaseException], type[AttemptError]] = {
     asyncpg.SerializationError: ConflictError,
@@ -52,8 +54,9 @@ _FOREIGN_KEY_QUERY = re.compile(r' (?P<table>"[^"]+"\."[^"]+") .*?WHERE (?P<cond
 _FOREIGN_KEY_COLUMN = re.compile(r'OPERATOR\([^)]*\) ("[^"]+")')
 """The server looks for the rows that refer to a deleted one with such a query, and quotes it in an error's context."""
 _MAY_IDENTIFY = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_control_system()', 'EXECUTE')"
-_DELETION_COUNTERS = """SELECT relation, pg_catalog.pg_stat_get_xact_tuples_deleted(relation) FROM pg_catalog.pg_locks
-WHERE pid = pg_catalog.pg_backend_pid() AND relation IS NOT NULL"""
+_CHANGE_COUNTERS = """SELECT relation,
+    pg_catalog.pg_stat_get_xact_tuples_deleted(relation) + pg_catalog.pg_stat_get_xact_tuples_updated(relation)
+FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() AND relation IS NOT NULL"""
 _REWRITTEN = """SELECT held.relation::regclass::text
 FROM pg_catalog.pg_locks held LEFT JOIN pg_catalog.pg_class seen ON seen.oid = held.relation
 WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
@@ -73,20 +76,18 @@ class Touched:
     rows: int
     """What its main statement changed, or returned if that is a SELECT."""
     parts: tuple[tuple[str, int], ...]
-    """Verb and rows of each part that changes rows; of the SELECT where there is none."""
+    """Verb and rows of each part that changes rows; of the SELECT where there is none. The main one is last."""
+    limited_rows: int = 0
+    """The most rows that a LIMIT in it has let through. Only a statement that ran under EXPLAIN tells that."""
 
     @property
     def removed(self) -> int:
-        """The rows that it has worked off. Beside a DELETE, other parts only keep a count or a copy of them."""
-        for verbs in (("DELETE",), ("UPDATE", "MERGE"), ("INSERT",)):
-            if counts := [rows for verb, rows in self.parts if verb in verbs]:
-                return sum(counts)
-        return 0
-
-    @property
-    def of_batch(self) -> int:
-        """As `removed`, but 0 only if no part has work left. One that keeps a count touches its row even then."""
-        return self.removed or sum(rows for _, rows in self.parts if rows > 1)
+        """The rows of its DELETEs, or else of its first UPDATE. Other parts usually keep a count or a copy of those."""
+        if deleted := [rows for verb, rows in self.parts if verb == "DELETE"]:
+            return sum(deleted)
+        updated = [rows for verb, rows in self.parts if verb in ("UPDATE", "MERGE")]
+        inserted = [rows for verb, rows in self.parts if verb == "INSERT"]
+        return (updated or inserted or [0])[0]
 
 
 class Transaction:
@@ -109,10 +110,10 @@ class Transaction:
             if is_changing:
                 self.changing_s += now_s() - began_s
 
-    async def prepare(self, sql: SqlText, *, step: bool = False) -> "Prepared":
+    async def prepare(self, sql: SqlText, *, explained: bool = False) -> "Prepared":
         """Prepare a statement, and check that its parameters can be bound. Raises `AttemptError`."""
         # EXPLAIN ANALYZE runs the statement, and reports the rows of each of its parts.
-        counted = "EXPLAIN (ANALYZE, VERBOSE, TIMING OFF, FORMAT JSON) " if step and sql.has_changing_parts else ""
+        counted = "EXPLAIN (ANALYZE, VERBOSE, TIMING OFF, FORMAT JSON) " if explained else ""
         # A named statement would cost a further round trip to close. A cached one could get a plan for average values.
         prepared = await self._connection.prepare(counted + sql.text, name="")
         inferred = [each.name for each in prepared.get_parameters()]
@@ -122,17 +123,19 @@ class Transaction:
         bound = tuple((name, self._convert(name, type_)) for name, type_ in zip(sql.names, inferred, strict=True))
         return Prepared(prepared, bound)
 
-    async def try_out(self, sql: SqlText, values: Mapping[str, str]) -> Touched:
-        """Run a step, and undo it."""
+    async def try_out(self, sql: SqlText, values: Mapping[str, str]) -> Touched | None:
+        """Run a step under EXPLAIN, and undo it. None if its rows make it fail, as by a duplicate key."""
+        touched = None
         await self._connection.execute("SAVEPOINT trial")
-        prepared = await self.prepare(sql, step=True)
-        touched = await prepared.change(values)
+        prepared = await self.prepare(sql, explained=True)
+        with suppress(*_OF_VALUES):
+            touched = await prepared.change(values)
         await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
         return touched
 
-    async def deletion_counters(self) -> dict[int, int]:
-        """For each table in use, by its oid: a number that rises with each row that this transaction deletes."""
-        return dict(await self._connection.fetch(_DELETION_COUNTERS))
+    async def change_counters(self) -> Counter[int]:
+        """For each table in use, by its oid: a number that rises with each row that this session deletes or updates."""
+        return Counter(dict(await self._connection.fetch(_CHANGE_COUNTERS)))
 
     async def rehearse(self, sql: SqlText) -> None:
         """Plan a statement without running it. That detects missing privileges."""
@@ -171,14 +174,16 @@ class Prepared:
         self._bound = bound
 
     async def change(self, values: Mapping[str, str]) -> Touched:
-        """Run it; it was prepared as a step."""
+        """Run it as a step."""
         answer = await self._prepared.fetch(*self._arguments(values))
         verb, *counts = self._prepared.get_statusmsg().split()
         if verb != "EXPLAIN":
             return Touched(int(counts[-1]), ((verb, int(counts[-1])),))
         plans = [each["Plan"] for each in json.loads(answer[0][0]) if "Plan" in each]
         rows = max(map(_rows_of, plans), default=0)
-        return Touched(rows, tuple(_changes_in(plans)) or (("SELECT", rows),))
+        parts = tuple((each["Operation"].upper(), _rows_of(each)) for each in _nodes_in(plans, "ModifyTable"))
+        limited_rows = max((round(each["Actual Rows"]) for each in _nodes_in(plans, "Limit")), default=0)
+        return Touched(rows, parts or (("SELECT", rows),), limited_rows)
 
     async def rows(self, values: Mapping[str, str]) -> list[tuple[object, ...]]:
         return [tuple(row) for row in await self._prepared.fetch(*self._arguments(values))]
@@ -191,11 +196,12 @@ class Prepared:
         return [convert(values[name]) for name, convert in self._bound]
 
 
-def _changes_in(nodes: list[Any]) -> Iterator[tuple[str, int]]:
+def _nodes_in(nodes: list[Any], node_type: str) -> Iterator[Any]:
+    """A plan's nodes of one type. The parts of a WITH come in their order, and before its main statement."""
     for node in nodes:
-        if node["Node Type"] == "ModifyTable":
-            yield node["Operation"].upper(), _rows_of(node)
-        yield from _changes_in(node.get("Plans", []))
+        yield from _nodes_in(node.get("Plans", []), node_type)
+        if node["Node Type"] == node_type:
+            yield node
 
 
 def _rows_of(node: Any) -> int:

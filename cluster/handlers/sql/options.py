@@ -209,11 +209,22 @@ class Step:
         return self.compares_token or self.only_locks
 
     @cached_property
+    def limits(self) -> list[int]:
+        """Its LIMITs, except for those that pick a single row."""
+        return [each for each in syntax.limits(self.sql) if each != 1]
+
+    @cached_property
+    def full_batch_rows(self) -> int:
+        """How many rows a batch has if more follow. It is at least 2, since one row may be that of a counter."""
+        known = (each for each in self.limits if each != syntax.UNKNOWN_LIMIT)
+        return max(2, min(known, default=self.rows_max))
+
+    @cached_property
     def single_limit(self) -> int | None:
-        """The LIMIT at which a step without batches may leave rows, if it has one. `LIMIT 1` only picks a row."""
-        if self.batches_max is not None or not syntax.removes_rows(self.sql):
+        """The LIMIT at which a step without batches may leave rows, if it has one."""
+        if self.batches_max is not None or not syntax.works_rows_off(self.sql):
             return None
-        return min((each for each in syntax.limits(self.sql) if each != 1), default=None)
+        return min(self.limits, default=None)
 
 
 @dataclass(frozen=True)
@@ -354,9 +365,7 @@ class _Reader:
         for step in statement.steps[: statement.steps.index(last)]:
             if step.batches_max is None and syntax.changes_rows(step.sql):
                 problem = f"changes rows, and would run in every batch of {last.name}"
-                raise self._wrong(
-                    step.name, problem, "move it behind the steps with `batches_max`, or give it one, too"
-                )
+                raise self._wrong(step.name, problem, advice.RUN_IT_ONCE)
 
     def _step(self, option: str, step: StepOptions) -> Step:
         if not 0 <= step.rows_min <= step.rows_max <= ROWS_MAX:

@@ -171,7 +171,7 @@ class SqlText:
     has_changing_parts: bool = False
     """Whether a part of its WITH may change rows, which the server leaves out of the count that it reports."""
     code: str = field(default="", compare=False)
-    """The text with a space for each comment, string, quoted name and placeholder."""
+    """The text with a space for each comment, string and placeholder, and a plain word for each quoted name."""
 
     def as_text(self, rows_max: int) -> "SqlText":
         """This query with each row as one text. The driver's Python values lose differences, and some fail."""
@@ -188,10 +188,9 @@ def read_sql(written: str) -> SqlText:
     names: dict[str, int] = {}
     text: list[str] = []
     code: list[str] = []
-    """The same without comments, strings and names in quotes."""
     for part, is_code in _parts(written, names):
         text.append("" if is_code and part == ";" else part)  # so that it can be a subquery
-        code.append(part if is_code else " ")
+        code.append(part if is_code else _as_code(part))
     statement, semicolon, rest = "".join(code).partition(";")
     if semicolon and rest.strip(" \t\r\n;"):
         raise SqlTextError("holds more than one statement", "write each as a step of its own")
@@ -201,6 +200,12 @@ def read_sql(written: str) -> SqlText:
     verb = first.group(1).upper() if first else ""
     has_changing_parts = verb == "WITH" and bool(_CHANGING_PART.search(statement))
     return SqlText("".join(text), tuple(names), verb, has_changing_parts, statement)
+
+
+def _as_code(part: str) -> str:
+    """A quoted name becomes a word that is no keyword. Anything else becomes a space."""
+    word = re.sub(r"\W", "_", part) if part.startswith('"') else ""
+    return f" {word} "
 
 
 def canonical_sql(written: str) -> str:

@@ -10,7 +10,7 @@ from garbagetruck.cluster.handlers import AttemptError, changed
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
-from garbagetruck.cluster.handlers.sql.leftovers import Leftovers
+from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_stuck
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import built_in_values
 from garbagetruck.cluster.handlers.sql.transactions import proceed
@@ -36,13 +36,16 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
     ran: dict[Step, Touched] = {}
     leftovers = Leftovers(transaction, values)
     for step in statement.steps:
-        prepared = await transaction.prepare(step.sql, step=True)
+        prepared = await transaction.prepare(step.sql, explained=step.sql.has_changing_parts)
         proceed(call)
         with transaction.timing(is_changing=not step.only_locks):
             touched = await prepared.change(values)
         _check_bounds(statement, step, touched)
-        if step.batches_max is not None and touched.of_batch:
-            return Unfinished(step, touched.of_batch)
+        if step.batches_max is not None:
+            if rows := _rows_of_batch(step, touched):
+                return Unfinished(step, rows)
+            if step is statement.batched_steps[-1]:
+                await _check_batches_are_over(statement, values, transaction)
         ran[step] = touched
         await leftovers.note(step, touched)
     if (limited := await leftovers.find()) is not None:
@@ -51,6 +54,18 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
     if await queries.identity(transaction, statement, values) not in (ABSENT, NOT_OBSERVED):
         raise _rows_are_left(statement, call)
     return CleanupResult.done() if _was_there(identity, ran) else CleanupResult.already_gone()
+
+
+def _rows_of_batch(step: Step, touched: Touched) -> int:
+    """A part that keeps a count touches its rows even in the last batch. One that fills a batch has work of its own."""
+    return touched.removed or sum(rows for _, rows in touched.parts if rows >= step.full_batch_rows)
+
+
+async def _check_batches_are_over(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> None:
+    for step in statement.batched_steps:
+        if await is_stuck(step, values, transaction):
+            message = f"{step.name} of {statement.name} selects rows, but a condition, trigger or rule keeps them"
+            raise AttemptError(f"{message}; {_rolled_back(statement)}; {advice.SELECT_WHAT_GOES}", of_target=True)
 
 
 def _check_bounds(statement: Statement, step: Step, touched: Touched) -> None:

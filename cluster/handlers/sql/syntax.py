@@ -1,7 +1,7 @@
 """What a statement's keywords show about it.
 
 This is no parser, and it cannot see into a function or a view. So it serves to catch mistakes, and the database's row
-counts have the last word. Each function reads `SqlText.code`, which has no comments, strings or quoted names.
+counts have the last word. Each function reads `SqlText.code`, which has no comments or strings.
 """
 
 import re
@@ -13,10 +13,16 @@ UNKNOWN_LIMIT = 0
 
 _FLAGS = re.IGNORECASE | re.DOTALL
 _ROW_LOCK = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+UPDATE|UPDATE|KEY\s+SHARE|SHARE)\b", _FLAGS)
-_REMOVAL = re.compile(r"(?<![.\w])(?:DELETE\s+FROM|MERGE\s+INTO|UPDATE\b.*\bSET)\b", _FLAGS)
-_INSERTION = re.compile(r"\bINTO\b", _FLAGS)
+_CHANGE = re.compile(r"(?<![.\w])(?:DELETE\s+FROM|UPDATE\b.*\bSET|INTO)\b", _FLAGS)
+_DELETE = re.compile(r"\b(?:DELETE\s+FROM|THEN\s+DELETE)\b", _FLAGS)
+_SET_COLUMN = re.compile(r"(?:\bSET\b|,)\s*(\w+)\s*=", _FLAGS)
+_LIMITED_CONDITION = re.compile(r"\bWHERE\b(.*?)\b(?:LIMIT|FETCH)\b", _FLAGS)
 _SELECT_LIST = re.compile(r"\s*SELECT\b(?:\s+DISTINCT\b)?(?P<list>.*?)\b(?:FROM|WHERE)\b", _FLAGS)
-_CALL = re.compile(r"\b(?!(?:IN|ANY|EXISTS|CAST|COALESCE|WHERE|AND|OR|NOT|ON|USING)\b)\w+\s*\(", _FLAGS)
+_BEFORE_PARENTHESIS = re.compile(r"(\w+)\s*\(")
+_HARMLESS = re.compile(
+    r"AND|ANY|AS|CAST|COALESCE|EXISTS|FROM|IN|JOIN|NOT|ON|OR|SELECT|USING|WHERE|hashtext|set_config|pg_\w+", _FLAGS
+)
+"""Keywords, and the functions with which a first step takes a lock or prepares its transaction."""
 _COUNT = re.compile(r"\s*(?:pg_catalog\.)?count\s*\([^()]*\)(?:\s*::\s*\w+)?(?:\s+AS)?\s*\w*\s*", _FLAGS)
 _AGGREGATE = re.compile(r"\b(?:count|min|max|sum|avg|\w+_agg)\s*\(", _FLAGS)
 _GROUPS = re.compile(r"\b(?:GROUP\s+BY|HAVING|OVER)\b|\(\s*SELECT\b", _FLAGS)
@@ -29,18 +35,28 @@ _SKIP_LOCKED = re.compile(r"\bSKIP\s+LOCKED\b", _FLAGS)
 
 def changes_rows(sql: SqlText) -> bool:
     """Whether it is more than a plain SELECT."""
-    return removes_rows(sql) or _INSERTION.search(sql.code) is not None
+    return _CHANGE.search(_ROW_LOCK.sub(" ", sql.code)) is not None
 
 
-def removes_rows(sql: SqlText) -> bool:
-    """Whether it deletes rows, or updates them as a soft delete does."""
-    return sql.verb != "INSERT" and _REMOVAL.search(_ROW_LOCK.sub(" ", sql.code)) is not None
+def works_rows_off(sql: SqlText) -> bool:
+    """Whether a second run would take other rows: it deletes, or sets a column by which its LIMIT selects."""
+    if _DELETE.search(sql.code):
+        return True
+    code = sql.code.lower()
+    tested = re.findall(r"\w+", " ".join(_LIMITED_CONDITION.findall(code)))
+    is_update = sql.verb != "INSERT" and changes_rows(sql)
+    return is_update and any(column in tested for column in _SET_COLUMN.findall(code))
+
+
+def calls_function(sql: SqlText) -> bool:
+    """Whether it calls a function that might change rows."""
+    return not all(map(_HARMLESS.fullmatch, _BEFORE_PARENTHESIS.findall(sql.code)))
 
 
 def only_locks(sql: SqlText) -> bool:
     """Whether it is a SELECT that locks rows, and calls no function that could change any."""
     is_lock = sql.verb == "SELECT" and _ROW_LOCK.search(sql.code) is not None
-    return is_lock and not changes_rows(sql) and _CALL.search(sql.code) is None
+    return is_lock and not changes_rows(sql) and not calls_function(sql)
 
 
 def selects_only_counts(sql: SqlText) -> bool:

@@ -37,13 +37,15 @@ def _of_observe(statement: Statement) -> Iterator[str]:
 def _of_step(statement: Statement, step: Step) -> Iterator[str]:
     if step.single_limit is not None:
         yield f"it has a LIMIT, but runs only once; {advice.REPEAT_IT}"
+    later = statement.steps[statement.steps.index(step) + 1 :]
     if step.batches_max is None:
+        if syntax.calls_function(step.sql) and any(each.batches_max for each in later):
+            yield f"it calls a function in every batch, which is wrong if that changes rows; {advice.RUN_IT_ONCE}"
         return
     limits = syntax.limits(step.sql)
     if not limits or min(limits) > step.rows_max:
         yield f"a batch may touch more rows than its rows_max of {step.rows_max}; {advice.LIMIT_THE_BATCH}"
     if syntax.skips_locked_rows(step.sql):
         yield "with SKIP LOCKED, a batch can be empty while rows are left; remove these words"
-    later = statement.steps[statement.steps.index(step) + 1 :]
     if not step.compares_token and any(each.compares_token for each in later):
         yield "its batches commit before a later step compares :fencing_token; compare the token in this step, too"

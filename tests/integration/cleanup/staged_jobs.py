@@ -59,7 +59,8 @@ class Job:
 
     async def done(self):
         """Wait for the end, and return what its event says."""
-        await self.until(ResourceState.CLEANED)
+        await eventually(lambda: self.cluster.state_of("r") in (ResourceState.CLEANED, ResourceState.DEAD_LETTER))
+        assert self.cluster.state_of("r") is ResourceState.CLEANED, self.progress
         event = self.driver.events(EventType.CLEANUP_DONE)[-1]
         return f"{event.outcome}: {event.detail}"
 

@@ -28,6 +28,10 @@ from tests.support.waiting import eventually
 
 ALL_PARTS = {"sql": "DELETE FROM parts WHERE upload = :id", "rows_max": 1_000_000}
 LAST_PART = "SELECT xmin FROM parts WHERE upload = :id ORDER BY number DESC LIMIT 1"
+SOFT_DELETE = (
+    "UPDATE parts SET gone = true WHERE upload = :id"
+    " AND number IN (SELECT number FROM parts WHERE upload = :id AND NOT gone ORDER BY number LIMIT 10)"
+)
 FENCED_PARENT = {"sql": "DELETE FROM uploads WHERE id = :id AND fencing_token < :fencing_token"}
 IS_OLDER = " AND EXISTS (SELECT FROM uploads WHERE id = :id AND fencing_token < :fencing_token)"
 
@@ -116,7 +120,7 @@ async def test_observe_of_many_rows(database, selected, mended):
         (statement(BATCHED | {"rows_min": 1}), "steps[0].rows_min: cannot be combined", statement()),
         (statement(BATCHED | {"batches_max": 0}), "steps[0].batches_max: is out of bounds", statement()),
         (statement(LOCK | {"batches_max": 9}), "give it to the step that deletes", statement()),
-        (statement(PARENT, BATCHED), "move it behind the steps with `batches_max`", statement(BATCHED, PARENT)),
+        (statement(PARENT, BATCHED), "move it behind", statement(BATCHED, PARENT)),
         (statement(observe="SELECT count(*) FROM parts HAVING count(*) > 0"), advice.OBSERVE_ONE_ROW, statement()),
         (statement(observe=""), "or give `observe`", statement()),
         (statement(observe=""), "`unfenced = true`", statement(observe="", unfenced=True)),
@@ -144,6 +148,7 @@ async def test_mended_statement_cleans(database, wrong, told, mended):
         (statement(observe="", unfenced=True), "let `observe` select the row", statement()),
         (statement(observe="SELECT 1 FROM parts LIMIT 1"), advice.OBSERVE_ONE_ROW, statement(observe=LAST_PART)),
         (statement(PARENT, observe="SELECT COUNT(id) AS n FROM uploads"), advice.OBSERVE_ONE_ROW, statement()),
+        (statement({"sql": "SELECT nextval('refunds')"}, BATCHED), "move it behind", statement()),
         (statement(BATCHED | {"rows_max": 1}), advice.LIMIT_THE_BATCH, statement()),
         (statement(BATCHED | {"sql": TEN_PARTS[:-1] + " FOR UPDATE SKIP LOCKED)"}), "remove these words", statement()),
         (
@@ -248,3 +253,87 @@ async def test_first_example_does_not_deadlock_with_the_application(database):
         await eventually(database.has_waiter)
         await application.execute("SELECT FROM parts FOR UPDATE NOWAIT")
     assert await cleanup == CleanupResult.done()
+
+
+async def fill_without_foreign_key(database, parts):
+    await fill(database, parts)
+    await database.execute("ALTER TABLE parts DROP CONSTRAINT parts_upload_fkey, ADD gone bool DEFAULT false")
+
+
+async def test_copy_of_the_rows_becomes_part_of_the_batch(database):
+    await fill(database, 35)
+    await database.execute("CREATE TABLE archive (LIKE parts)")
+    copy = ALL_PARTS | {"sql": "INSERT INTO archive SELECT * FROM parts WHERE upload = :id"}
+    assert "WITH gone AS (DELETE … RETURNING *)" in await error_of(database, statement(copy, BATCHED, PARENT))
+    both = BATCHED | {"sql": f"WITH gone AS ({TEN_PARTS} RETURNING *) INSERT INTO archive SELECT * FROM gone"}
+    await assert_cleans(database, statement(both, PARENT))
+    assert len(await database.execute("TABLE archive")) == 35
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        SOFT_DELETE.replace(" AND NOT gone", ""),
+        "UPDATE parts SET gone = number IN (SELECT id FROM uploads ORDER BY id LIMIT 3)",
+        f"WITH gone AS ({TEN_PARTS} RETURNING 1) INSERT INTO audit SELECT :id, count(*) FROM gone",
+    ],
+)
+async def test_limit_of_a_complete_step_fails_nothing(database, sql):
+    await fill_without_foreign_key(database, 10)
+    await database.execute("CREATE TABLE audit (upload bigint PRIMARY KEY, parts bigint)")
+    assert await result_of(database, statement({"sql": sql, "rows_max": 10}, PARENT)) == CleanupResult.done()
+
+
+@pytest.mark.parametrize("sql", [SOFT_DELETE, TEN_PARTS])
+async def test_i13_limit_is_noticed_although_the_parent_is_gone(database, sql):
+    await fill_without_foreign_key(database, 35)
+    one_more = {"sql": "DELETE FROM parts WHERE number = 35"}
+    written = statement({"sql": sql + IS_OLDER, "rows_max": 10}, one_more, PARENT)
+    assert advice.REPEAT_IT in await error_of(database, written)
+
+
+@pytest.mark.parametrize(
+    ("script", "outside"),
+    [
+        (
+            "CREATE RULE soft AS ON DELETE TO parts DO INSTEAD UPDATE parts SET gone = true WHERE number = OLD.number",
+            "",
+        ),
+        (
+            (
+                "CREATE FUNCTION pin() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
+                " CREATE TRIGGER pin BEFORE DELETE ON parts FOR EACH ROW WHEN (OLD.number <= 10) EXECUTE FUNCTION pin()"
+            ),
+            "",
+        ),
+        ("SELECT", " AND number > 10"),
+    ],
+    ids=["rule", "trigger", "condition"],
+)
+async def test_i13_batch_that_spares_its_rows_is_not_the_last(database, script, outside):
+    await fill_without_foreign_key(database, 15)
+    async with database.application() as application:
+        await application.execute(script)
+    step = BATCHED | {"sql": TEN_PARTS.replace(" ORDER", " AND NOT gone ORDER") + outside}
+    assert advice.SELECT_WHAT_GOES in await error_of(database, statement(step, PARENT))
+    mended = SOFT_DELETE if "RULE" in script else TEN_PARTS.replace(" ORDER", " AND number > 10 ORDER")
+    async with leased_job(database, statement(BATCHED | {"sql": mended}, PARENT)) as job:
+        job.release()
+        await job.done()
+    assert not await database.execute("SELECT FROM parts WHERE number > 10 AND NOT gone")
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"WITH done AS ({TEN_PARTS} RETURNING 1) UPDATE totals SET n = n + (SELECT count(*) FROM done)",
+        f"WITH done AS ({SOFT_DELETE} RETURNING 1) UPDATE totals SET n = n + (SELECT count(*) FROM done)",
+        f"WITH none AS (DELETE FROM totals WHERE n < 0) {SOFT_DELETE}",
+    ],
+)
+async def test_step_with_several_parts_ends_when_its_rows_do(database, sql):
+    await fill_without_foreign_key(database, 30)
+    await database.execute("CREATE TABLE totals AS SELECT generate_series(1, 2) AS n")
+    async with leased_job(database, statement(BATCHED | {"sql": sql, "batches_max": 9}, PARENT)) as job:
+        job.release()
+        assert (await job.done()).endswith(": 30 rows in 3 batches")

@@ -12,7 +12,7 @@ from garbagetruck.cluster.handlers.sql.parameters import read_sql
         ("select id from jobs where id in (:id) for no key update", False, True),
         ("SELECT 'DELETE FROM x' /* INTO */ FROM jobs", False, False),
         ("SELECT purge(id) FROM jobs FOR UPDATE", False, False),
-        ('SELECT "Purge"(id) FROM jobs FOR UPDATE', False, False),
+        ('SELECT app."Purge"(id) FROM jobs FOR UPDATE', False, False),
         ("WITH one AS (SELECT 1 FROM jobs FOR UPDATE) SELECT * FROM one", False, False),
         ("WITH one AS (SELECT 1) DELETE -- all\n FROM jobs", True, False),
         ('WITH one AS (UPDATE "Jobs" SET gone = true) SELECT 1', True, False),
