@@ -528,8 +528,8 @@ def _complete(
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
     actor, trash_until_ms = ending.actor if ending.cause is Cause.FINISHED else "", ending.trash_until_ms
     is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)  # its keep has the row
-    if state.batch_progress.rows:
-        ending = row_batches.with_rows(state, ending)
+    if state.batch_progress.rows and resource.interrupted is None:
+        ending = row_batches.with_rows(state, resource, ending)
         state.batch_progress.discard(resource.key)
     if (resource.interrupted is None and is_listed) or outcome is CleanupOutcome.DELETED:
         state.endings.append(ending)
@@ -701,7 +701,6 @@ def _ask_again(state: State, resource: Resource) -> Resource:
     if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
         return resource
     state.answers.discard(resource.key)
-    state.batch_progress.discard(resource.key)
     return transitions.ask_again(state, resource)
 
 

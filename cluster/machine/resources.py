@@ -369,9 +369,8 @@ def forget_kept(state: State, resource: Resource, detail: sentences.Sentence, wh
 def note_abandoned(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
     """Record that an operator gives up the resource's remaining cleanups. Those of a kept resource end as kept."""
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
-    if ended := endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder):
-        current, *later = ended
-        state.endings += [row_batches.with_rows(state, current), *later]
+    for ending in endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder):
+        state.endings.append(row_batches.with_rows(state, resource, ending))
 
 
 def outcomes_so_far(resource: Resource) -> Outcomes:

@@ -5,7 +5,7 @@ a step never commits more than its `batches_max`, however many leaders die.
 
 Invariants (I13):
 - A resource has a `BatchProgress` exactly while a batch of its current cleanup may have committed. It then counts as
-  partly deleted, and can be neither leased nor kept.
+  partly deleted, and can be neither leased nor kept. That lasts while a restore has set this cleanup aside.
 - The number of rows is a lower bound, and is called exact only if the outcome of every commit was reported.
 """
 
@@ -62,15 +62,16 @@ def are_running(state: State, resource: Resource) -> bool:
 
 
 def have_deleted(state: State, resource: Resource) -> bool:
-    """Whether a batch is known to have committed."""
+    """Whether a batch of the running cleanup is known to have committed."""
     progress = state.batch_progress.get(resource.key)
-    return progress is not None and progress.batches > 0
+    return progress is not None and progress.batches > 0 and resource.interrupted is None
 
 
-def with_rows(state: State, ending: Ending) -> Ending:
-    """Add the number of rows to the reason in the ending of a resource's current cleanup."""
-    progress = state.batch_progress.get((ending.namespace, ending.resource))
-    if progress is None:
+def with_rows(state: State, resource: Resource, ending: Ending) -> Ending:
+    """Add the number of rows to the ending's reason, if its cleanup is the one that has deleted them."""
+    progress = state.batch_progress.get(resource.key)
+    step = resource.step if resource.interrupted is None else resource.interrupted.step
+    if progress is None or ending.step != step:
         return ending
     rows = sentences.rows_in_batches(progress)
     return replace(ending, reason=f"{ending.reason}; {rows}" if ending.reason else rows)

@@ -12,6 +12,7 @@ from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, ResourceChanged
 from garbagetruck.v1 import event_pb2
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
+from tests.support.restores import restore
 
 TWO_BATCHES = BatchReport(used=(2,), batches=2, rows=20_000)
 
@@ -128,3 +129,32 @@ def test_i13_wait_after_other_progress_still_tells_of_it(driver):
     driver.one(driver.postponing(because="the rest is retained"))
     told = translate.progress_of(driver.resource(), driver.machine)
     assert told == "possibly partly deleted; not yet, because the rest is retained"
+
+
+@pytest.fixture
+def restored():
+    """The second of two cleanups was partly done. After the restore, the first one is asked again."""
+    driver = MachineDriver().begin()
+    driver.settings()
+    driver.release(driver.one(replace(driver.acquiring(cleanup=file("first")), later=(file("job"),))).lease.id)
+    driver.one(driver.reporting(driver.claim().token, ReportResult.ALREADY_GONE))
+    report(driver, claim(driver))
+    restore(driver)
+    driver.one(driver.resuming("default", end_wait=True))
+    driver.advance(86_400_000)
+    assert driver.resource().interrupted
+    return driver
+
+
+def test_i13_half_a_job_is_not_kept_after_a_restore(restored):
+    restored.one(restored.keeping(whole=True))
+    assert restored.resource().state is ResourceState.DEAD_LETTER
+    first, job = restored.write(restored.settling(OperatorVerdict.ABANDONED)).endings
+    assert first.reason == "seen to"
+    assert job.reason == "seen to; at least 20,000 rows in 2 batches"
+
+
+def test_progress_outlasts_a_first_cleanup_that_is_asked_again(restored):
+    token = accepted(restored.one(restored.claiming(identity="")), CleanupClaimed).token
+    assert not report(restored, token, ReportResult.ALREADY_GONE, None).endings
+    assert progress(restored).used == (2,)
