@@ -21,6 +21,9 @@ CONFLICTS_MAX = 50
 """How often a transaction is repeated after a serialization failure, a deadlock or a table's rewrite."""
 REPEATS_S_MAX = 0.5
 """No further repeat begins once the repeats have changed rows for this long, all in vain."""
+LARGE_ROWS_MIN = 10_000
+LARGE_REPEATS_S_MAX = 0.1
+"""Likewise, if a step may touch that many rows. It writes WAL all the time, where a small one mostly waits."""
 CONFLICT_PAUSE_S_MIN = 0.005
 CONFLICT_PAUSE_S_MAX = 0.25
 """The pause before a repeat is random, below a bound that doubles from the first of these to the second."""
@@ -51,7 +54,7 @@ async def transact(
                 before_commit(answer)
                 return answer
         except ConflictError as error:
-            if not _may_repeat(tries, call):
+            if not _may_repeat(statement, tries, call):
                 is_about_rows = error.of_target and call is not None
                 raise (with_advice(error, advice.LOCK_FIRST) if is_about_rows else error) from None
         await asyncio.sleep(random.uniform(0, backoff.next_s()))  # the whole range spreads rival transactions best
@@ -67,11 +70,14 @@ async def _with_snapshot_check(work: Callable[[Transaction], Awaitable[AnswerT]]
     return answer
 
 
-def _may_repeat(tries: list[Transaction], call: CleanupCall | None) -> bool:
+def _may_repeat(statement: Statement, tries: list[Transaction], call: CleanupCall | None) -> bool:
     if call is not None and call.remaining_s() < 2 * CONFLICT_PAUSE_S_MAX:
         return False
     repeats = tries[1:]
-    return len(repeats) < CONFLICTS_MAX and sum(each.changing_s for each in repeats) < REPEATS_S_MAX
+    wasted_s = sum(each.changing_s for each in repeats)
+    is_large = any(step.rows_max >= LARGE_ROWS_MIN for step in statement.steps)
+    wasted_s_max = LARGE_REPEATS_S_MAX if is_large else REPEATS_S_MAX
+    return len(repeats) < CONFLICTS_MAX and wasted_s < wasted_s_max
 
 
 def proceed(call: CleanupCall) -> None:

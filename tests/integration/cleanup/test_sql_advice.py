@@ -180,7 +180,7 @@ async def test_i13_lock_is_no_deletion(database):
 
 async def test_busy_counter_is_locked_first(database, monkeypatch):
     """Each try waits in its step for the counter's next update, as long work would. Only the lock can prevent that."""
-    monkeypatch.setattr(transactions, "REPEATS_S_MAX", 0.02)
+    monkeypatch.setattr(transactions, "LARGE_REPEATS_S_MAX", 0.02)
     await fill(database, 30)
     async with database.application() as application:
         await application.execute("""
