@@ -8,15 +8,16 @@ import time
 import psutil
 import pytest
 
-from tests.end_to_end.rows.staging import cleaning, load, staging_database, until_cleaned
+from tests.end_to_end.rows.staging import PATIENCE_S, cleaning, load, staging_database, until_cleaned
 from tests.integration.cleanup import staging_recipe
 from tests.programs import program
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
 ROWS = 2_000_000
 BATCH_ROWS = 10_000
-ROUNDS = 5
+ROUNDS = 9
 WAL = "SELECT pg_current_wal_insert_lsn() - '0/0'"
 
 
@@ -49,7 +50,9 @@ async def by_cluster(staging, truck):
 
     async def work():
         await truck.release([lease.id])
-        await until_cleaned(truck, 7)
+        async with staging.connection() as connection:  # asking the cluster this often would slow it down
+            await eventually(lambda: connection.fetchval("SELECT count(*) = 0 FROM jobs"), PATIENCE_S, period_s=0.05)
+        await until_cleaned(truck, 7, period_s=0.005)
 
     return await measured(staging, 7, work)
 
