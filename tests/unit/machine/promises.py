@@ -206,9 +206,10 @@ class Promises:
     def _note_report(self, asked: ReportCleanup, outcome: CleanupReported) -> None:
         key = (asked.namespace, asked.resource)
         self.unreported.discard(key)
-        if asked.untouched or asked.result is ReportResult.NOT_ATTEMPTED:
+        is_unbatched = asked.batches is None  # batches may have committed, whatever the result
+        if asked.untouched or (is_unbatched and asked.result is ReportResult.NOT_ATTEMPTED):
             self.touching.pop(asked.token, None)
-        if asked.token not in self.touching or asked.result is ReportResult.KEEP:
+        if asked.token not in self.touching or (is_unbatched and asked.result is ReportResult.KEEP):
             self.embargoed_until_ms.get(key, {}).pop(asked.token, None)
         if asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.KEEP):
             if outcome.state is ResourceState.CLEANED or key in self.finishing:

@@ -379,6 +379,8 @@ class Walker:
         flags["removed_bytes"] = self.some_bytes()
         if seen is not None and self.replicas.leader.batch_progress(seen):
             flags["batches"] = self.rng.choice(BATCH_REPORTS)
+        if batches := flags.get("batches"):
+            flags["untouched"] = batches.is_untouched  # the executor derives one from the other
         return ReportCleanup(
             namespace, name, token, result, "no such host", again_in_ms, **flags, trash_until_ms=until_ms
         )
