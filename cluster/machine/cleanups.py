@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import (
-    brakes,
+    breakers,
     endings,
     keeps,
     leases,
@@ -120,7 +120,7 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         token = made.token if state.features.lifted_embargoes else 0
         resources.extend_embargo(state, resource, made.deadline_ms + 1 + operation.embargo_ms, token)
     if state.breakers.rows:
-        brakes.begin_trial(state, resource.cleanup.handler, made.token)
+        breakers.begin_trial(state, resource.cleanup.handler, made.token)
     state.emit(
         EventType.CLEANUP_CLAIMED,
         operation.namespace,
@@ -150,7 +150,7 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
         )
     assert resource.cleanup is not None, "what is claimed has a cleanup"
     made, result = resource.claim, operation.result
-    brakes.end_trial(state, resource, result, of_target=operation.of_target)
+    breakers.end_trial(state, resource, result, of_target=operation.of_target)
     if operation.lifts_embargo:
         resources.lift_embargo(state, resource, made.token)
     if state.batch_progress.rows and (reported := _report_batches(state, operation, resource, made)):
@@ -413,7 +413,7 @@ def lapse(state: State, resource: Resource) -> None:
     assert made is not None, "only a claim lapses"
     # It counts even under a new leader: a handler that crashes its node each time must end as a dead letter, too.
     error = sentences.lapsed(made, still_leads=made.epoch == state.epoch)
-    brakes.end_trial(state, resource, ReportResult.FAILED)
+    breakers.end_trial(state, resource, ReportResult.FAILED)
     row_batches.end_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
         _carry_out(state, resource, pending)
@@ -430,7 +430,7 @@ def void(state: State, resource: Resource) -> None:
     """
     made = resource.claim
     assert made is not None, "only a claim is voided"
-    brakes.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
+    breakers.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
     row_batches.end_claim(state, resource, None)
     resource = _note_unknown_effect(state, resource, made, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)

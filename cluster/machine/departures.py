@@ -264,7 +264,7 @@ def count_replaced(state: State, missing: Iterable[HolderKey], since_ms: int) ->
 def _renewing(state: State, name: str, since_ms: int) -> Iterator[str]:
     """The holders, each once, that have renewed a session after `since_ms` and still do. It need not have leases."""
     seen: set[str] = set()
-    for _, session in state.sessions.at_each(state.session_tokens.after(name, 0)):
+    for session in state.sessions_in(name):
         is_heard = state.heard_ms(session) > max(since_ms, state.clock_ms - session.ttl_ms // 2)
         if is_heard and session.holder not in seen and not is_closed(state, session):
             seen.add(session.holder)

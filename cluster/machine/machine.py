@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from garbagetruck.cluster.machine import (
     brakes,
+    breakers,
     cleanups,
     codec,
     comebacks,
@@ -251,8 +252,8 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.SetNamespace: namespaces.set_namespace,
     operations.DeleteNamespace: namespaces.delete_namespace,
     operations.SetLimits: namespaces.set_limits,
-    operations.OpenBreaker: brakes.open_breaker,
-    operations.CloseBreaker: brakes.close_breaker,
+    operations.OpenBreaker: breakers.open_breaker,
+    operations.CloseBreaker: breakers.close_breaker,
     operations.RecordStores: stores.record,
     operations.NoteRootConflict: stores.note_conflict,
     operations.NoteReusedRoot: reused_roots.note,

@@ -5,6 +5,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import (
+    brake_scopes,
     brakes,
     doubts,
     keeps,
@@ -213,7 +214,7 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
         membership.clear_differences(state)
         state.emit(EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.given(operation.reason))
     if braked:
-        brakes.release(state, brakes.FLEET, sentences.brake_approved(operation.actor, operation.reason))
+        brakes.release(state, brake_scopes.FLEET, sentences.brake_approved(operation.actor, operation.reason))
     return Acknowledged()
 
 

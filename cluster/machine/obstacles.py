@@ -21,7 +21,9 @@ from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import (
+    brake_scopes,
     brakes,
+    breakers,
     doubts,
     keeps,
     kinds,
@@ -119,7 +121,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
         return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {claim_ms_max}")
     if operation.embargo_ms is not None and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
         return Refused(Reason.INVALID_ARGUMENT, f"embargo_ms: must be from 1 to {EMBARGO_MS_MAX}")
-    return brakes.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
+    return breakers.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
 def _refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
@@ -205,7 +207,7 @@ def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obst
 def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
     """As `of`, and an engaged brake says whom it waits for. That takes too long for each row of a list."""
     for each in of(state, resource, sweep_behind=sweep_behind):
-        scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brakes.FLEET}.get(each.kind)
+        scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brake_scopes.FLEET}.get(each.kind)
         clause = "" if scope is None else brakes.count_missing(state, scope).clause
         yield replace(each, description=each.description + clause)
 
@@ -282,7 +284,9 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
         yield Obstacle(Wait.BRAKE, f"{own} {released}", until(namespace.cleanups_not_before_ms))
     if Wait.FLEET_BRAKE in stops and state.fleet is not None:
         how = "is engaged: too many holders stopped renewing" if state.fleet.engaged else released
-        ends_ms = brakes.ends_ms(state, brakes.FLEET) if state.fleet.engaged else state.fleet.cleanups_not_before_ms
+        ends_ms = (
+            brakes.ends_ms(state, brake_scopes.FLEET) if state.fleet.engaged else state.fleet.cleanups_not_before_ms
+        )
         yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", until(ends_ms))
     if resource.cleanup is not None and reused_roots.holds(state, resource):
         yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says how to go on", advice=("status",))

@@ -16,7 +16,9 @@ from typing import Generic, NamedTuple, TypeVar
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import (
+    brake_scopes,
     brakes,
+    breakers,
     cuts,
     departures,
     doubts,
@@ -421,7 +423,7 @@ class Queries:
     @property
     def fleet_brake_ends_ms(self) -> int:
         """When the fleet's engaged brake ends by itself; 0: never."""
-        return brakes.ends_ms(self._state, brakes.FLEET)
+        return brakes.ends_ms(self._state, brake_scopes.FLEET)
 
     def brake_ends_ms(self, namespace: Namespace) -> int:
         """When a namespace's engaged brake ends by itself; 0: never."""
@@ -432,7 +434,7 @@ class Queries:
         """How many holders the engaged brake of the fleet waits for."""
         return len(self._state.fleet_missing)
 
-    def missing_holders(self, namespace: str = brakes.FLEET) -> brakes.Missing:
+    def missing_holders(self, namespace: str = brake_scopes.FLEET) -> brakes.Missing:
         """Whom a namespace's engaged brake waits for, or without a name the fleet's. It reads each of them."""
         return brakes.count_missing(self._state, namespace)
 
@@ -857,7 +859,7 @@ class Queries:
 
         def of_namespace(name: str) -> Iterator[Resource]:
             queues = obstacles.open_queues(state, name)
-            handlers = dict.fromkeys(each.handler for each in queues if brakes.breaker_allows(state, each.handler))
+            handlers = dict.fromkeys(each.handler for each in queues if breakers.breaker_allows(state, each.handler))
             return in_turn(
                 _longest_due_first(state, name, [each for each in queues if each.handler == handler])
                 for handler in handlers
@@ -901,7 +903,7 @@ class Queries:
         lazy, so read them before the state changes.
         """
         state = self._state
-        if not brakes.breaker_allows(state, handler) or sweep.blocks_all(state):
+        if not breakers.breaker_allows(state, handler) or sweep.blocks_all(state):
             return {}
         found = {
             name: [each for each in obstacles.open_queues(state, name, host) if each.handler == handler]

@@ -6,7 +6,7 @@ methods decide nothing: `leases`, `resources`, `cleanups` and their neighbours d
 
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 
@@ -582,6 +582,10 @@ class State:
     def index_session(self, session: Session) -> None:
         self.session_tokens.add(session.namespace, session.token)
         self.timers.schedule(session.deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
+
+    def sessions_in(self, namespace: str) -> Iterator[Session]:
+        """The open sessions of a namespace, the oldest first."""
+        return (session for _, session in self.sessions.at_each(self.session_tokens.after(namespace, 0)))
 
     def heard_ms(self, session: Session) -> int:
         """When its holder last renewed it. A renewal by its stream does not count."""

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import brakes, doubts, indexes, keep_table, snapshot, sweep
+from garbagetruck.cluster.machine import doubts, indexes, keep_table, mass_losses, snapshot, sweep
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
@@ -160,7 +160,9 @@ def check_lease_indexes(state: State) -> None:
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
     for name, lost in state.expired_holders.items():
-        assert sum(each in state.renewed_leases[name] for each in lost) <= brakes._lost_with_leases_max(state, name)
+        assert sum(each in state.renewed_leases[name] for each in lost) <= mass_losses._lost_with_leases_max(
+            state, name
+        )
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}
     assert {key for key in state.lockouts if "\n\n" not in key} <= marked, "a mark outlives what it is about"
     renewed = Counter((each.namespace, each.holder) for each in state.leases.values() if each.renewal is not UNRENEWED)

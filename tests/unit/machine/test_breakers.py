@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, restoring
+from garbagetruck.cluster.machine import breakers, restoring
 from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ReportResult, ResourceState, Succession
 from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason
@@ -87,7 +87,7 @@ def test_a_failed_trial_doubles_the_pause(log: MachineDriver, tried: tuple[str, 
         log.outlast(log.machine.breaker("http").trial_ms - log.at_ms)
         log.one(log.reporting(log.claim(name).token, ReportResult.FAILED, name, "still down"))
         assert log.machine.breaker("http").trial_ms == log.at_ms + factor * PAUSE_MS + 1
-        assert not brakes.breaker_allows(integrity.state_of(log.machine), "http")
+        assert not breakers.breaker_allows(integrity.state_of(log.machine), "http")
     assert [each.failed_trials for each in log.machine.breakers()] == [3]
 
 
@@ -132,7 +132,7 @@ def test_operator_closes_breaker_with_reason(log: MachineDriver) -> None:
 
 
 def test_number_of_breakers_is_bounded(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(brakes, "BREAKERS_MAX", 1)
+    monkeypatch.setattr(breakers, "BREAKERS_MAX", 1)
     log.one(OPEN)
     refused(log.one(replace(OPEN, handler="another")), Reason.QUOTA_EXCEEDED)
     refused(log.one(replace(OPEN, handler="")), Reason.INVALID_ARGUMENT)
@@ -171,7 +171,7 @@ def test_i4_long_outage_makes_no_dead_letters(log: MachineDriver) -> None:
     while log.at_ms < end_ms:
         log.advance(500)
         for resource in log.machine.ready(10):
-            if resource.name != "other" and brakes.breaker_allows(integrity.state_of(log.machine), "http"):
+            if resource.name != "other" and breakers.breaker_allows(integrity.state_of(log.machine), "http"):
                 token = log.claim(resource.name).token
                 log.one(log.reporting(token, ReportResult.FAILED, resource.name, "down"))
     assert [log.resource(f"r{number}").state for number in range(3)] == [ResourceState.DUE] * 3

@@ -5,7 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes
+from garbagetruck.cluster.machine import mass_losses
 from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, EventType, ReportResult, ResourceState
 from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, Refused
 from tests.support import integrity
@@ -230,8 +230,8 @@ def test_i1_nothing_is_claimed_that_a_brake_holds_after_the_sweep(seed):
 
 
 def test_brake_does_not_count_all_holders_in_every_batch(monkeypatch):
-    log, counts, count = cluster(), [], brakes._count_lost_with_leases
-    monkeypatch.setattr(brakes, "_count_lost_with_leases", lambda *given: counts.append(given) or count(*given))
+    log, counts, count = cluster(), [], mass_losses._count_lost_with_leases
+    monkeypatch.setattr(mass_losses, "_count_lost_with_leases", lambda *given: counts.append(given) or count(*given))
     log.namespace = "mass"
     for number in range(1_200):
         log.lease(f"m{number}", f"h{number}", TTL_MS, renewed=True)

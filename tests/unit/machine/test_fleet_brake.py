@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from garbagetruck.cluster.machine import brakes
+from garbagetruck.cluster.machine import brakes, mass_losses
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import EventType, FleetSettings, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import OpenBreaker, SetFleetBrake
@@ -99,7 +99,7 @@ def test_brake_is_rechecked_when_grace_ends() -> None:
 
 
 def test_many_sessions_are_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
+    monkeypatch.setattr(mass_losses, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(300, namespaces=150)
     many.live(TTL_MS + BEAT_MS, *range(1, 300))
     assert many.ready() == {"r0"}
@@ -111,7 +111,7 @@ def test_many_sessions_are_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_i1_oldest_sessions_do_not_fill_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 300 holders that are cut off, three with short TTLs lose their leases. The oldest 20 stay connected."""
-    monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
+    monkeypatch.setattr(mass_losses, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(300, namespaces=150, grace_ms=2_000)
     for number in range(300, 303):
         many.join(number, ttl_ms=3_000)
@@ -124,7 +124,7 @@ def test_i1_oldest_sessions_do_not_fill_sample(monkeypatch: pytest.MonkeyPatch) 
 def test_i3_session_sample_is_same_after_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(brakes, "SESSIONS_SAMPLED_MAX", 16)
+    monkeypatch.setattr(mass_losses, "SESSIONS_SAMPLED_MAX", 16)
     many = Fleet(100, namespaces=50)
     for number in range(100, 160):
         many.log.namespace, session_id = many.places[0], many.log.session(f"service-{number}").id
@@ -132,7 +132,7 @@ def test_i3_session_sample_is_same_after_snapshot(
     state, restored = (integrity.state_of(each) for each in (many.log.machine, integrity.restored(many.log.machine)))
     for clock_ms in range(50_000, 50_100):
         state.clock_ms = restored.clock_ms = clock_ms
-        assert list(brakes._sampled_sessions(restored)) == list(brakes._sampled_sessions(state))
+        assert list(mass_losses._sampled_sessions(restored)) == list(mass_losses._sampled_sessions(state))
 
 
 # -- when it lets go ----------------------------------------------------------------------------------------------

@@ -1,0 +1,105 @@
+"""Circuit breakers, which hold back a handler's cleanups while it keeps failing.
+
+The leader opens the breaker. No cleanup of that handler is claimed then, so an outage makes no dead letters. After a
+pause, one trial is admitted. Success closes the breaker, and failure doubles the pause. An operator may close it
+sooner.
+
+Invariant: an open breaker admits one claim at a time, the trial. Only the end of that claim changes the breaker.
+"""
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine.model import Breaker, EventType, ReportResult, Resource
+from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker
+from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, over_quota
+from garbagetruck.cluster.machine.sentences import Sentence
+from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX, REASON_BYTES_MAX
+
+BREAKERS_MAX = 1_000
+"""Breakers open at once. No configuration has so many handlers; any further handler simply gets no breaker."""
+PAUSE_MS_MIN = 100
+PAUSE_MS_MAX = 86_400_000
+WORKED = frozenset({ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON})
+
+
+def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused:
+    """Open a handler's breaker. An open breaker stays unchanged."""
+    handler = operation.handler
+    if not 0 < len(handler.encode()) <= HANDLER_BYTES_MAX:
+        return Refused(Reason.INVALID_ARGUMENT, f"handler: must have from 1 to {HANDLER_BYTES_MAX} bytes", "handler")
+    if handler in state.breakers:
+        return Acknowledged()
+    if len(state.breakers) >= BREAKERS_MAX:
+        return over_quota("the cluster", "breakers_max", BREAKERS_MAX)
+    pause_ms = min(max(operation.pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
+    pause_ms_max = min(max(operation.pause_ms_max, pause_ms), PAUSE_MS_MAX)
+    reason = operation.reason.encode()[:REASON_BYTES_MAX].decode("utf-8", "ignore")
+    made = Breaker(handler, reason, state.clock_ms, state.passed_ms(pause_ms), pause_ms, pause_ms_max)
+    state.breakers.put(handler, made)
+    state.emit(EventType.BREAKER_OPENED, detail=sentences.breaker_opened(handler, reason, pause_ms))
+    return Acknowledged()
+
+
+def close_breaker(state: State, operation: CloseBreaker) -> Acknowledged | Refused:
+    """Close a breaker at an operator's request."""
+    if operation.handler not in state.breakers:
+        return Refused(Reason.NOT_PAUSED, f"no breaker is open for handler {operation.handler!r}", "handler")
+    detail = sentences.breaker_closed(operation.handler, operation.actor, operation.reason)
+    _close_breaker(state, operation.handler, detail, actor=operation.actor)
+    return Acknowledged()
+
+
+def breaker_allows(state: State, handler: str) -> bool:
+    """Whether a cleanup of the handler may be claimed now, if only as a trial."""
+    breaker = state.breakers.get(handler)
+    return breaker is None or (not breaker.trial_token and breaker.trial_ms <= state.clock_ms)
+
+
+def breaker_refusal(state: State, handler: str) -> Refused | None:
+    """Why nothing of the handler may be claimed now; None when something may."""
+    breaker = state.breakers.get(handler)
+    if breaker is None or breaker_allows(state, handler):
+        return None
+    why = f"the breaker of handler {handler!r} is open: {breaker.reason}"
+    return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=max(0, breaker.trial_ms - state.clock_ms))
+
+
+def begin_trial(state: State, handler: str, token: int) -> None:
+    """Record a new claim as the trial, if the handler's breaker is open."""
+    breaker = state.breakers.get(handler)
+    if breaker is not None:
+        state.breakers.put(handler, replace(breaker, trial_token=token))
+
+
+def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_target: bool = False) -> None:
+    """Update the breaker when a claim ends. A lapsed claim is `FAILED`. `of_target`: only this target is at fault."""
+    assert claimed.cleanup is not None and claimed.claim is not None, "what is claimed has a cleanup and a claim"
+    handler = claimed.cleanup.handler
+    breaker = state.breakers.rows.get(handler)
+    if breaker is None or breaker.trial_token != claimed.claim.token:
+        return
+    if result in WORKED:
+        _close_breaker(state, handler, sentences.trial_succeeded(handler))
+    elif result is ReportResult.FAILED and not of_target:
+        # A cleanup that failed before may be at fault itself, and has its own backoff.
+        again = claimed.failures and state.features.steady_trials
+        pause_ms = breaker.pause_ms if again else min(2 * breaker.pause_ms, breaker.pause_ms_max)
+        changed = replace(
+            breaker,
+            trial_ms=state.passed_ms(pause_ms),
+            pause_ms=pause_ms,
+            trial_token=0,
+            failed_trials=breaker.failed_trials + 1,
+        )
+        state.breakers.put(handler, changed)
+        state.emit(EventType.BREAKER_OPENED, detail=sentences.trial_failed(handler, changed.failed_trials, pause_ms))
+    else:
+        # The handler did not run, or its answer concerns this target only.
+        state.breakers.put(handler, replace(breaker, trial_token=0))
+
+
+def _close_breaker(state: State, handler: str, detail: Sentence, *, actor: str = "") -> None:
+    state.breakers.pop(handler)
+    state.emit(EventType.BREAKER_CLOSED, holder=actor, detail=detail)
