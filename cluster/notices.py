@@ -7,13 +7,15 @@ Must not know: the wire, HTML, how the reader reaches the cluster.
 """
 
 import shlex
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby
 from operator import attrgetter
 from pathlib import PurePosixPath
-from typing import NamedTuple
+from statistics import median
+from typing import NamedTuple, TypeVar
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
@@ -22,6 +24,7 @@ from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP, Wait
 from garbagetruck.cluster.machine import reused_roots, sentences
+from garbagetruck.cluster.machine.brake_scopes import FLEET
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_of
@@ -30,6 +33,9 @@ from garbagetruck.cluster.machine.model import (
     LONG_MS,
     REFUSED_HOLD,
     DigestNote,
+    FleetBrake,
+    IdleLoss,
+    Namespace,
     ResourceState,
     Tombstone,
 )
@@ -37,9 +43,13 @@ from garbagetruck.cluster.machine.overdue import Silence, by_machine
 from garbagetruck.cluster.machine.queries import NamespaceUsage, Queries
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
+SilentT = TypeVar("SilentT", Silence, IdleLoss)
+
 LIST = "garbagetruck cleanup list"
 RESUME = "garbagetruck cleanup resume"
 RELEASE_BRAKE = "--release-brake --reason 'holders are gone'"
+BRAKE_RELEASED = "was released, and cleanups wait for holders that may still come back"
+SCALED_IN = "others still renew, as after a scale-in, so only what the missing holders leased is held back"
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
@@ -66,8 +76,9 @@ class Severity(StrEnum):
     CRITICAL = "critical"
     """Somebody must act tonight: holders cannot renew, data is at risk, or a disk is about to fill."""
     WARNING = "warning"
+    """Somebody must act."""
     INFO = "info"
-    """It is intended, or ends soon."""
+    """It is intended, or ends by itself without harm. It stays out of the headline, `--strict` and the alerts."""
 
     @property
     def rank(self) -> int:
@@ -355,24 +366,46 @@ def _in_doubt(name: str, number: int, end_wait: str) -> Notice:
 
 
 def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
-    """Many holders at once have one notice, because the brake that tells of them engages only after the wait."""
-    silences = machine.silences()
-    together, cut_off = machine.silent_together(silences), machine.cut_off_holders()
-    for name, group in groupby(sorted(silences, key=attrgetter("namespace")), attrgetter("namespace")):
-        some, look = list(group), f"garbagetruck session list -n {name}"
-        machines, is_cut = by_machine(some), name in together or "" in together
-        if is_cut or len(machines) > SILENCES_SHOWN_MAX:
-            ends_ms, holders = min(each.until_ms for each in some), {each.holder for each in some}
-            text = f"{counted(len(holders), 'holder')} of namespace {name} went silent without exiting"
-            if is_cut:
-                number = together.get(name) or f"in all namespaces {together['']}"
-                text += f", and {number} at once, so the network may be cut"
-            text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
-            is_long = (name in cut_off or "" in cut_off) and clock_ms - some[0].heard_ms >= SILENT_MS_MAX
-            rank = Severity.CRITICAL if is_long else Severity.WARNING
-            yield Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=rank)
+    """Tell of silent holders. Only a cut needs an operator, and its brake engages only after the silence wait."""
+    silences = _by_namespace(machine.silences())
+    idle = _by_namespace(machine.silent_idle_holders())
+    together = machine.silent_together()
+    for name in sorted({*silences, *idle}):
+        look = f"garbagetruck session list -n {name}"
+        machines = by_machine(silences[name])
+        if name in together or FLEET in together:
+            at_once = together.get(name) or f"in all namespaces {together[FLEET]}"
+            yield _many_silent(silences[name], idle[name], clock_ms, look, cut=str(at_once))
+        elif len(machines) > SILENCES_SHOWN_MAX:
+            yield _many_silent(silences[name], [], clock_ms, look)
         for sessions in machines[:SILENCES_SHOWN_MAX]:
             yield _silent_machine(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
+
+
+def _by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
+    found = defaultdict(list)
+    for each in silent:
+        found[each.namespace].append(each)
+    return found
+
+
+def _many_silent(sessions: list[Silence], idle: list[IdleLoss], clock_ms: int, look: str, *, cut: str = "") -> Notice:
+    """Sum up a namespace's silent holders. `cut`: how many went silent at once, if that suggests a network cut."""
+    silent: list[Silence | IdleLoss] = [*sessions, *idle]
+    name = silent[0].namespace
+    holders = {each.holder for each in silent}
+    text = f"{counted(len(holders), 'holder')} of namespace {name} went silent without exiting"
+    severity = Severity.INFO
+    if cut:
+        text += f", and {cut} at once, so the network may be cut"
+        is_long = clock_ms - median(each.heard_ms for each in silent) >= SILENT_MS_MAX
+        severity = Severity.CRITICAL if is_long else Severity.WARNING
+    ends_ms = min((each.until_ms for each in sessions), default=0)
+    if ends_ms:
+        text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
+    else:
+        text += "; they had no leases"
+    return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=severity)
 
 
 def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
@@ -405,36 +438,55 @@ def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> 
 
 
 def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
-    released = "was released, and cleanups wait for holders that may still come back"
-    fleet, cut_off = machine.fleet_brake, machine.cut_off_holders()
+    cut_off = machine.cut_off_holders()
 
-    def severity(scope: str, since_ms: int, *, engaged: bool) -> Severity:
-        if scope in cut_off and clock_ms - since_ms >= SILENT_MS_MAX:
-            return Severity.CRITICAL
-        return Severity.WARNING if engaged else Severity.INFO
+    def severity(scope: str, since_ms: int) -> Severity:
+        if not machine.brake_needs_operator(scope):
+            return Severity.INFO
+        is_long_cut = scope in cut_off and clock_ms - since_ms >= SILENT_MS_MAX
+        return Severity.CRITICAL if is_long_cut else Severity.WARNING
 
-    if fleet is not None and (fleet.engaged or fleet.cleanups_not_before_ms > clock_ms):
-        ends_ms = machine.fleet_brake_ends_ms if fleet.engaged else fleet.cleanups_not_before_ms
-        state = f"is engaged: {fleet.reason}{machine.missing_holders().clause}" if fleet.engaged else released
-        if fleet.engaged and ends_ms:
-            state += "; cleanups after expired leases are paused, for up to each namespace's limit"
-        text = f"the brake of the whole fleet {state}{_ends(ends_ms, clock_ms)}"
-        go_on = f"{RESUME} -A {RELEASE_BRAKE}" if fleet.engaged else ""
-        rank = severity("", fleet.since_ms, engaged=fleet.engaged)
-        yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=rank)
+    fleet = machine.fleet_brake
+    if fleet is not None and fleet.engaged:
+        yield _fleet_brake(machine, fleet, clock_ms, severity(FLEET, fleet.since_ms))
+    elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
+        ends_ms = fleet.cleanups_not_before_ms
+        text = f"the brake of the whole fleet {BRAKE_RELEASED}{_ends(ends_ms, clock_ms)}"
+        yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", ends_ms=ends_ms, severity=Severity.INFO)
     for each in machine.namespaces():
-        if each.brake_engaged or each.cleanups_not_before_ms > clock_ms:
-            ends_ms = machine.brake_ends_ms(each) if each.brake_engaged else each.cleanups_not_before_ms
-            state = f"is engaged: {sentences.read_brake_reason(each.brake_reason)}" if each.brake_engaged else released
-            state += machine.missing_holders(each.name).clause
-            if each.brake_engaged and ends_ms:
-                state += (
-                    f"; cleanups after expired leases are paused for up to {format_remaining(each.brake_wait_ms_max)}"
-                )
-            text = f"the brake of namespace {each.name} {state}{_ends(ends_ms, clock_ms)}"
-            go_on = f"{RESUME} -n {each.name} {RELEASE_BRAKE}" if each.brake_engaged else ""
-            rank = severity(each.name, each.brake_since_ms, engaged=each.brake_engaged)
-            yield Notice(Wait.BRAKE, text, f"{LIST} -n {each.name}", go_on, each.name, ends_ms=ends_ms, severity=rank)
+        if each.brake_engaged:
+            yield _namespace_brake(machine, each, clock_ms, severity(each.name, each.brake_since_ms))
+        elif each.cleanups_not_before_ms > clock_ms:
+            ends_ms = each.cleanups_not_before_ms
+            text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{_ends(ends_ms, clock_ms)}"
+            look = f"{LIST} -n {each.name}"
+            yield Notice(Wait.BRAKE, text, look, namespace=each.name, ends_ms=ends_ms, severity=Severity.INFO)
+
+
+def _fleet_brake(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
+    ends_ms = machine.fleet_brake_ends_ms
+    text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.missing_holders().clause}"
+    if scaled_in := machine.scaled_in(FLEET):
+        text += f"; in {counted(len(scaled_in), 'namespace')}, {SCALED_IN}"
+    elif ends_ms:
+        text += "; cleanups after expired leases are paused, for up to each namespace's limit"
+    text += _ends(ends_ms, clock_ms)
+    go_on = f"{RESUME} -A {RELEASE_BRAKE}"
+    return Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=severity)
+
+
+def _namespace_brake(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
+    name = namespace.name
+    ends_ms = machine.brake_ends_ms(namespace)
+    reason = sentences.read_brake_reason(namespace.brake_reason)
+    text = f"the brake of namespace {name} is engaged: {reason}{machine.missing_holders(name).clause}"
+    if machine.scaled_in(name):
+        text += f"; {SCALED_IN}"
+    elif ends_ms:
+        text += f"; cleanups after expired leases are paused for up to {format_remaining(namespace.brake_wait_ms_max)}"
+    text += _ends(ends_ms, clock_ms)
+    go_on = f"{RESUME} -n {name} {RELEASE_BRAKE}"
+    return Notice(Wait.BRAKE, text, f"{LIST} -n {name}", go_on, name, ends_ms=ends_ms, severity=severity)
 
 
 def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:

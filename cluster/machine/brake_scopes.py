@@ -14,6 +14,8 @@ from garbagetruck.cluster.machine.state import State
 FLEET = ""
 FLEET_WINDOW_MS = 60_000
 """Losses this long after the fleet's brake engaged count as new, and may restart its time limit."""
+AWAITED_MAX = 1_000_000
+"""Missing holders that an engaged brake records. Holders that take a new name at each start would pile up."""
 
 Settings = BrakeSettings | FleetSettings
 
@@ -86,6 +88,13 @@ def awaited(state: State, scope: str) -> Iterable[HolderKey]:
     if scope == FLEET:
         return state.fleet_missing
     return ((scope, holder) for holder in state.brake_missing.get(scope, ()))
+
+
+def awaits(state: State, scope: str, key: HolderKey) -> bool:
+    if scope == FLEET:
+        return key in state.fleet_missing
+    _, holder = key
+    return holder in state.brake_missing.get(scope, ())
 
 
 def count_awaited(state: State, scope: str) -> int:

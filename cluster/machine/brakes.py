@@ -2,7 +2,7 @@
 
 When most holders seem to die at once, the cause is probably the cluster or the network. `mass_losses` counts them. A
 brake then waits for the holders to return, for an operator, or until its time limit. If they have all exited (see
-`departures`), it waits only for their replacements.
+`departures`), it waits only for their replacements, and may hold only their own things (see `scale_ins`).
 
 Each namespace has a brake. The fleet has one more, which detects a few losses in each of many namespaces, and holders
 that have lost nothing yet because their TTLs are long. It holds back the namespaces that lost holders.
@@ -16,18 +16,24 @@ Invariants:
 
 from collections.abc import Container
 from itertools import takewhile
-from math import ceil
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.base import plurals
 from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX, LeaseKind
-from garbagetruck.cluster.machine import brake_scopes, departures, kinds, mass_losses, sentences
+from garbagetruck.cluster.machine import (
+    brake_scopes,
+    departures,
+    idle_holders,
+    kinds,
+    mass_losses,
+    scale_ins,
+    sentences,
+)
 from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many
 from garbagetruck.cluster.machine.mass_losses import MassLoss
 from garbagetruck.cluster.machine.model import (
-    BrakeSettings,
+    TOKEN_COUNTER_BITS,
     EndReason,
     EventType,
     FleetBrake,
@@ -45,10 +51,6 @@ K = TypeVar("K")
 
 RETURN_MS_MAX = 60_000
 """After a release, orphans wait again, but at most this long: a grace may be a month."""
-AWAITED_MAX = 1_000_000
-"""Missing holders that an engaged brake records. Holders that take a new name at each start would pile up."""
-REPLACED_SHARE = 0.75
-"""About as many holders renew as before if this share of them does."""
 REPLACED_CHECK_MS = 5_000
 """How often an engaged brake looks for replacements, in cluster time. It may have to read every session."""
 FLEET_CHECK_MS = 1_000
@@ -73,11 +75,28 @@ def limit_ms(state: State, resource: Resource) -> int:
     return resource.orphaned_ms + state.grace_ms(resource) + state.namespaces[resource.namespace].brake_wait_ms_max
 
 
-def fleet_holds(state: State, namespace: Namespace) -> bool:
-    """Whether the fleet's brake holds those orphans of the namespace for which `concerns` is true."""
+def holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
+    """Whether the namespace's own brake holds those of its orphans for which `concerns` is true.
+
+    `with_scale_ins` is false for orphans that no missing holder has leased.
+    """
+    if namespace.cleanups_not_before_ms > state.clock_ms:
+        return True
+    if not namespace.brake_engaged:
+        return False
+    return with_scale_ins or not scale_ins.is_scaled_in(state, namespace.name, namespace.name)
+
+
+def fleet_holds(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
+    """Whether the fleet's brake holds them."""
     if not _fleet_is_on(state) or not namespace.brake.enabled:
         return False
-    return not state.features.departures or departures.losses(state, namespace.name).is_held
+    if state.features.departures and not departures.losses(state, namespace.name).is_held:
+        return False
+    assert state.fleet is not None, "a brake that is on exists"
+    if state.fleet.cleanups_not_before_ms > state.clock_ms:
+        return True
+    return with_scale_ins or not scale_ins.is_scaled_in(state, FLEET, namespace.name)
 
 
 def _fleet_is_on(state: State) -> bool:
@@ -98,6 +117,7 @@ def may_engage(state: State, namespace: Namespace) -> bool:
         busy = {each for each, _ in state.timers.lanes(state.clock_ms)}.union(state.draining.ids)
         return any(_may_lose_holder(state, each) for each in busy)
     losses_max = len(state.expired_holders.get(name, ())) + state.renewers_with_leases.get(name, 0)
+    losses_max += len(state.idle_losses)
     return losses_max >= namespace.brake.holders_min and _may_lose_holder(state, name)
 
 
@@ -124,6 +144,8 @@ def renewers(state: State, namespace_name: str) -> Container[str] | None:
 
 def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     """Record that a holder just lost a lease by expiry. `judge` follows at the end of the sweep."""
+    if state.doubts.rows and _is_covered_by_doubt(state, lease):
+        return
     silent_since_ms = departures.note_loss(state, lease) if state.features.departures else None
     if silent_since_ms is not None:
         if kind is HEARTBEAT and _is_straggler(state, lease, silent_since_ms):
@@ -134,6 +156,15 @@ def note_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     recent.pop(lease.holder, None)  # the latest loss comes last
     recent[lease.holder] = state.clock_ms
     _note_missing(state, lease.namespace, lease.holder)
+
+
+def _is_covered_by_doubt(state: State, lease: Lease) -> bool:
+    """Whether the lease is from a backup, its holder never came back, and its thing waits for an operator anyway."""
+    doubt = state.doubts.get(lease.namespace)
+    if doubt is None or not state.features.doubt_replaces_brakes:
+        return False
+    is_from_backup = lease.token >> TOKEN_COUNTER_BITS < doubt.before_incarnation
+    return is_from_backup and departures.is_before_restore(state, departures.last_heard_ms(state, lease))
 
 
 def note_silence(state: State, session: Session) -> None:
@@ -156,7 +187,7 @@ def _note_missing(state: State, name: str, holder: str) -> None:
 
 
 def _await(state: State, missing: dict[K, None], holder: K) -> None:
-    if len(missing) < AWAITED_MAX or not state.features.missing_holders_bound:
+    if len(missing) < brake_scopes.AWAITED_MAX or not state.features.missing_holders_bound:
         missing[holder] = None
 
 
@@ -173,6 +204,8 @@ def note_return(state: State, name: str, holder: str) -> None:
         state.fleet_missing.pop((name, holder), None)
     if state.exits.rows:
         state.exits.discard((name, holder))
+    if state.idle_losses.rows:
+        state.idle_losses.discard((name, holder))
     if holder in state.brake_missing.get(name, ()):
         del state.brake_missing[name][holder]
         _release_if_returned(state, name)
@@ -196,7 +229,9 @@ def forget_namespace(state: State, name: str) -> None:
     state.lost_with_leases.pop(name, None)
     state.renewed_leases.pop(name, None)
     state.fleet_missing = {key: None for key in state.fleet_missing if key[0] != name}
+    state.brake_reviews.discard(name)
     departures.forget_namespace(state, name)
+    idle_holders.forget_namespace(state, name)
 
 
 # -- How a brake engages -----------------------------------------------------------------------------------------------
@@ -222,6 +257,7 @@ def judge_fleet(state: State, *, alarmed: bool) -> None:
     if state.fleet.engaged:
         end_if_over(state, FLEET)
         _release_fleet_if_returned(state, state.fleet)
+        scale_ins.review_if_due(state, FLEET)
 
 
 def _new_mass_loss(state: State, scope: str) -> MassLoss | None:
@@ -250,6 +286,7 @@ def _engage(state: State, namespace: Namespace, loss: MassLoss) -> None:
         reason = sentences.brake_engaged(lost, loss.known, namespace.brake.window_ms)
     if name not in state.brake_missing:  # otherwise `_note_missing` has recorded them
         state.brake_missing[name] = dict.fromkeys(holder for _, holder in loss.holders)
+    _begin_review(state, name, loss)
     brake_scopes.store_engaged(state, name, reason, loss.known)
     state.emit(EventType.BRAKE_ENGAGED, name, detail=reason)
 
@@ -260,8 +297,19 @@ def _engage_fleet(state: State, loss: MassLoss) -> None:
     if brake_scopes.engaged_since_ms(state, FLEET) is None:  # otherwise `_note_missing` has recorded them
         state.fleet_missing = dict.fromkeys(loss.holders)
         _choose_held(state)
+    _begin_review(state, FLEET, loss)
     brake_scopes.store_engaged(state, FLEET, reason, loss.known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED, detail=reason)
+
+
+def _begin_review(state: State, scope: str, loss: MassLoss) -> None:
+    """Have `scale_ins` judge the brake by these holders. It may not wait for all yet, if it was engaged before."""
+    if not state.features.scale_ins:
+        return
+    for name, holder in loss.unheard:
+        if not brake_scopes.awaits(state, scope, (name, holder)):
+            _note_missing(state, name, holder)
+    scale_ins.note_engaging(state, scope, loss.holders)
 
 
 def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
@@ -308,27 +356,18 @@ def end_if_over(state: State, scope: str) -> None:
 
 def _release_if_replaced(state: State, scope: str, since_ms: int) -> None:
     missing = brake_scopes.count_awaited(state, scope)
-    all_may_have_exited = 0 < missing <= len(state.exits) and missing < AWAITED_MAX
+    all_may_have_exited = 0 < missing <= len(state.exits) and missing < brake_scopes.AWAITED_MAX
     if not all_may_have_exited:
         return
     losses = departures.losses(state, scope)
     if state.clock_ms < losses.checked_ms + REPLACED_CHECK_MS:
         return
     all_have_exited = all(departures.has_exited(state, key) for key in brake_scopes.awaited(state, scope))
-    if all_have_exited and _are_replaced(state, scope, since_ms):
+    if all_have_exited and departures.are_replaced(state, scope, since_ms):
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms, replaced_ms=state.clock_ms))
         release(state, scope, sentences.holders_replaced(missing), returning=True)
     else:
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms))
-
-
-def _are_replaced(state: State, scope: str, since_ms: int) -> bool:
-    """Whether the missing holders have so many replacements that about as many holders renew as before."""
-    needed = brake_scopes.count_awaited(state, scope)
-    if known := brake_scopes.known_holders(state, scope):
-        may_stay_away = known - ceil(REPLACED_SHARE * known)
-        needed = min(needed, known) - may_stay_away
-    return departures.count_replaced(state, brake_scopes.awaited(state, scope), since_ms) >= max(1, needed)
 
 
 def _release_if_returned(state: State, name: str) -> None:
@@ -359,6 +398,7 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     `returning`: the first holders are back. The others get the brake's window, however short the grace is.
     """
     _forget_missing(state, scope)
+    state.brake_reviews.discard(scope)
     wait_ms = _wait_after_release_ms(state, scope, waits=waits, returning=returning)
     brake_scopes.store_released(state, scope, state.passed_ms(wait_ms))
     state.emit(EventType.FLEET_BRAKE_RELEASED if scope == FLEET else EventType.BRAKE_RELEASED, scope, detail=reason)
@@ -438,49 +478,3 @@ def assume_losses(state: State) -> None:
     for name in state.namespaces:
         if _fleet_is_on(state) or state.expired_holders.get(name):
             state.losses.put(name, replace(departures.losses(state, name), silent_ms=state.clock_ms, is_held=True))
-
-
-# -- For operators -----------------------------------------------------------------------------------------------------
-
-
-class Missing(NamedTuple):
-    """The holders that an engaged brake waits for."""
-
-    silent: int = 0
-    """They may be cut off and still at work."""
-    exited: int = 0
-
-    @property
-    def clause(self) -> str:
-        """For people, after the brake's reason. It is never stored."""
-        if self.silent:
-            others = f", and {self.exited} more exited" if self.exited else ""
-            return f"; it waits for {plurals.counted(self.silent, 'silent holder')} that may be cut off{others}"
-        return (
-            f"; {plurals.counted(self.exited, 'holder')} exited, and it waits for replacements" if self.exited else ""
-        )
-
-
-def count_missing(state: State, scope: str) -> Missing:
-    missing = brake_scopes.count_awaited(state, scope)
-    exited = (
-        sum(departures.has_exited(state, key) for key in brake_scopes.awaited(state, scope)) if state.exits.rows else 0
-    )
-    return Missing(missing - exited, exited)
-
-
-def count_cut_off(state: State) -> dict[str, int]:
-    """The silent holders of each engaged brake, if a deployment or a scale-in cannot explain them.
-
-    A holder without a stream is silent after a kill, too. So such holders count only if no other renews any more.
-    """
-    scopes = {name: {name} for name in state.brake_missing}
-    if state.fleet_missing:
-        scopes[FLEET] = {name for name, _ in state.fleet_missing}
-    is_deserted, found = not (state.sessions.rows or any(state.renewers_with_leases.values())), {}
-    for scope, names in scopes.items():
-        if is_deserted or any(departures.losses(state, name).had_stream for name in names):
-            silent, exited = count_missing(state, scope)
-            if silent > exited or silent >= BrakeSettings().holders_min:
-                found[scope] = silent
-    return found

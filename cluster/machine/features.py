@@ -43,7 +43,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
         10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
         11: "waits for silent holders, and for things that are locked, still written, or in doubt after a restore",
-        12: "rows that are deleted in batches, and clusters that are founded again on their old roots",
+        12: "rows that are deleted in batches, brakes that recognize a scale-in, and clusters founded on old roots",
     }
 )
 """What a level added, for people."""
@@ -253,6 +253,14 @@ class Features:
     """The state records when the cluster was founded, and which roots an earlier one had: see `reused_roots`."""
     row_batches = Since(12)
     """A claim may commit rows in batches, and a hold can stop it: see `row_batches`."""
+    scale_ins = Since(12)
+    """A brake whose holders have exited, while others renew, holds only their things: see `scale_ins`."""
+    idle_holders = Since(12)
+    """Holders without leases count for the brakes, and their streams count as those of others: see `idle_holders`."""
+    declared_exits = Since(12)
+    """A missing holder has exited once an operator has closed its session."""
+    doubt_replaces_brakes = Since(12)
+    """The brakes do not count holders that never came back after a restore, while their things are in doubt."""
 
 
 @lru_cache(maxsize=16)

@@ -403,6 +403,7 @@ class Queue(NamedTuple):
 
     handler: str
     lost_a_lease: bool
+    is_unrelated: bool
     tried: bool
     drawn_in: int
     incarnation: int
@@ -420,6 +421,7 @@ def queue_of(resource: Resource) -> Queue:
     return _queue(
         resource.cleanup.handler,
         resource.lost_a_lease,
+        resource.is_unrelated,
         resource.attempts > 0,
         resource.drawn_in,
         resource.generation >> TOKEN_COUNTER_BITS,

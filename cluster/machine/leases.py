@@ -578,6 +578,8 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
     ending = state.leases_by_session.count(session.id)
     if state.features.departures and brakes.listens(state, session.namespace) and not operation.on_behalf:
         brakes.note_return(state, session.namespace, session.holder)
+    if operation.on_behalf:
+        departures.note_declared_exit(state, session)
     relied_until_ms = overdue.promised_ms(state, session) if operation.on_behalf else 0
     end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor)
     return SessionClosed(ending)

@@ -6,6 +6,7 @@ Invariants:
 - A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
 - Once a holder has lost a lease, those that are `overdue` or miss their heartbeats count as missing, too. Those that
   went silent at another time do not count at all.
+- Holders without leases count on both sides: see `idle_holders`.
 - Replacements and growth never hide a mass loss.
 - Nothing here changes the replicated state.
 """
@@ -17,9 +18,9 @@ from typing import NamedTuple
 
 import xxhash
 
-from garbagetruck.cluster.machine import brake_scopes, departures
+from garbagetruck.cluster.machine import brake_scopes, departures, idle_holders
 from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many
-from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Session
+from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Session, Span
 from garbagetruck.cluster.machine.state import State
 
 SESSIONS_SAMPLED_MAX = 256
@@ -59,7 +60,11 @@ class _Evidence(NamedTuple):
     unheard: ByNamespace
     estimated: int
     with_leases: int
-    verdicts: list[CutVerdict]
+    spans: list[Span]
+
+    @property
+    def verdicts(self) -> list[CutVerdict]:
+        return [each.verdict for each in self.spans if each.verdict]
 
 
 def find(state: State, scope: str) -> MassLoss | None:
@@ -67,7 +72,10 @@ def find(state: State, scope: str) -> MassLoss | None:
     evidence = _gather(state, scope)
     if evidence is None or not _may_be_mass_loss(state, scope, evidence):
         return None
-    loss = _count(state, scope, evidence)
+    loss = _count_busy(state, evidence)
+    loss = _add_idle(state, scope, evidence, loss)
+    if loss.known > loss.missing:
+        loss = loss._replace(known=max(loss.missing, without_growth(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.settings(state, scope)
     if not too_many(settings, loss.missing, loss.known):
         return None
@@ -92,7 +100,7 @@ def _gather(state: State, scope: str) -> _Evidence | None:
         estimated = 0
     holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in names)
-    return _Evidence(lost, unheard, estimated, with_leases, departures.verdicts(state, lost))
+    return _Evidence(lost, unheard, estimated, with_leases, departures.spans_of(state, lost))
 
 
 def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
@@ -100,6 +108,7 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     settings = brake_scopes.settings(state, scope)
     lost = _total(evidence.lost)
     missing_max = lost + _total(evidence.unheard) + evidence.estimated
+    missing_max += sum(1 for _ in idle_holders.silent_losses(state))
     counted_twice_max = sum(_lost_with_leases_max(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
     known_min = without_growth(known_min, scope, evidence.verdicts)
@@ -110,8 +119,8 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     return is_enough_with(len(state.arrivals)) and is_enough_with(departures.newcomers(state, list(evidence.lost)))
 
 
-def _count(state: State, scope: str, evidence: _Evidence) -> MassLoss:
-    """Count the missing and the known holders exactly."""
+def _count_busy(state: State, evidence: _Evidence) -> MassLoss:
+    """Count exactly the holders that have leases, or have just lost one."""
     names = list(evidence.lost)
     apart = departures.silent_apart(state, evidence.lost)
     lost = [(name, holder) for name in names for holder in evidence.lost[name]]
@@ -127,9 +136,24 @@ def _count(state: State, scope: str, evidence: _Evidence) -> MassLoss:
     counted_twice = sum(_count_lost_with_leases(state, name) for name in names)
     known = len(lost) + max(0, evidence.with_leases - apart_with_leases - counted_twice)
     known = without_replacements(known, missing, departures.newcomers(state, names))
-    if known > missing:
-        known = max(missing, without_growth(known, scope, evidence.verdicts))
     return MassLoss(lost, unheard, evidence.estimated, known)
+
+
+def _add_idle(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
+    """Add the idle holders. Those that are present speak against a cut, but show nothing about holders that exited."""
+    idle = idle_holders.count(state, evidence.lost, (each.from_ms for each in evidence.spans))
+    known = busy.known + len(idle.silent)
+    if idle.present and not _is_mass_exit(state, scope, busy):
+        known += idle.present
+    return busy._replace(unheard=[*busy.unheard, *idle.silent], known=known)
+
+
+def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
+    """Whether exits alone engage the brake. The fleet's estimate belongs to them, unless a holder is silent."""
+    exited = sum(departures.has_exited(state, key) for key in busy.holders)
+    if exited == len(busy.holders):
+        exited += busy.estimated
+    return too_many(brake_scopes.settings(state, scope), exited, busy.known)
 
 
 def _total(holders: ByNamespace) -> int:

@@ -302,6 +302,8 @@ class Overdue(Record, frozen=True):
     """When its holder last renewed it."""
     promised_ms: int = 0
     """Its deadline when feature level 11 began, if it was overdue then."""
+    is_idle: bool = False
+    """It has no leases, so its holder is not missing because of it. Feature level 12."""
 
 
 class CutVerdict(Record, frozen=True):
@@ -332,6 +334,8 @@ class SessionStream(Record, frozen=True):
     """After a late heartbeat, only one from this time on shows that the holder is back. Feature level 11."""
     verdict: CutVerdict | None = None
     """On its latest silence."""
+    closed_ms: int = 0
+    """When its close was recorded. Feature level 12."""
 
 
 class Arrival(Record, frozen=True):
@@ -371,6 +375,38 @@ class Losses(Record, frozen=True):
     """A silent holder lost a lease although a close of its stream would have shown an exit. Only alerts read it."""
     spans: tuple[Span, ...] = ()
     """Of its recent losses."""
+    gone_ms: int = 0
+    """When the latest of its missing holders exited, or was last heard. Feature level 12."""
+
+
+class IdleLoss(Record, frozen=True):
+    """A holder whose session expired while it had no lease: see `idle_holders`. Feature level 12."""
+
+    namespace: str
+    holder: str
+    heard_ms: int
+    lost_ms: int
+    is_silent: bool
+    """Its stream could have shown an exit, and did not."""
+    verdict: CutVerdict = CutVerdict()
+
+
+class BrakeReview(Record, frozen=True):
+    """What `scale_ins` has found out about an engaged brake. Feature level 12."""
+
+    scope: str
+    began_ms: int
+    """When the holders that engaged it went missing."""
+    suspects: tuple[HolderKey, ...] | None
+    """Those of them that have not exited. None: every missing holder may be one."""
+    unconfirmed: tuple[str, ...]
+    """The namespaces of those holders whose only proxy may have stopped."""
+    confirmed: tuple[str, ...] = ()
+    scaled_in: tuple[str, ...] = ()
+    """The namespaces in which the brake holds only what the missing holders leased."""
+    checked_ms: int = 0
+    renewed_ms: int = 0
+    """When a review last found a holder that renews."""
 
 
 class EndedSession(Record, frozen=True):
@@ -556,6 +592,10 @@ class Resource(Record, frozen=True):
     """It is a temporary thing, and only the program that made it has leased it. Feature level 11."""
     kept_as: bool = False
     """With `moved_away`: `keep_as` has renamed it. Feature level 11."""
+    lost_by: tuple[str, ...] | None = None
+    """The renewing holders whose leases on it expired. None: not recorded. Feature level 12, like the next."""
+    is_unrelated: bool = False
+    """None of them was missing when it fell due, so a scale-in does not hold it."""
 
     @override
     def written(self) -> Sequence[object]:

@@ -22,6 +22,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import (
     brake_scopes,
+    brake_status,
     brakes,
     breakers,
     doubts,
@@ -31,6 +32,7 @@ from garbagetruck.cluster.machine import (
     quarantine,
     resources,
     reused_roots,
+    scale_ins,
     sentences,
 )
 from garbagetruck.cluster.machine.indexes import Queue
@@ -59,7 +61,13 @@ _UNSWEPT = "many leases are still being expired, which may engage a brake"
 
 
 def _stops_in(
-    state: State, namespace: Namespace, *, with_brakes: bool = True, with_wait: bool = True, with_reuse: bool = True
+    state: State,
+    namespace: Namespace,
+    *,
+    with_brakes: bool = True,
+    with_scale_ins: bool = True,
+    with_wait: bool = True,
+    with_reuse: bool = True,
 ) -> list[Wait]:
     """What stops a whole namespace. The stops that can be left out hold only some orphans: see `stops_of`."""
     stops = []
@@ -67,9 +75,9 @@ def _stops_in(
         stops.append(Wait.PAUSED)
     if with_wait and state.quarantine and _waits_after_restore(state, namespace.name):
         stops.append(Wait.RESTORED)
-    if with_brakes and (namespace.brake_engaged or namespace.cleanups_not_before_ms > state.clock_ms):
+    if with_brakes and brakes.holds(state, namespace, with_scale_ins=with_scale_ins):
         stops.append(Wait.BRAKE)
-    if with_brakes and brakes.fleet_holds(state, namespace):
+    if with_brakes and brakes.fleet_holds(state, namespace, with_scale_ins=with_scale_ins):
         stops.append(Wait.FLEET_BRAKE)
     may_brake = with_brakes and not stops and state.features.fair_sweep
     if namespace.name in state.retimings.rows or (may_brake and brakes.may_engage(state, namespace)):
@@ -92,6 +100,7 @@ def stops_of(state: State, resource: Resource) -> list[Wait]:
         state,
         namespace,
         with_brakes=brakes.concerns(state, resource),
+        with_scale_ins=not scale_ins.is_unrelated(state, resource),
         with_wait=with_wait,
         with_reuse=reused_roots.holds(state, resource),
     )
@@ -208,7 +217,7 @@ def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterat
     """As `of`, and an engaged brake says whom it waits for. That takes too long for each row of a list."""
     for each in of(state, resource, sweep_behind=sweep_behind):
         scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brake_scopes.FLEET}.get(each.kind)
-        clause = "" if scope is None else brakes.count_missing(state, scope).clause
+        clause = "" if scope is None else brake_status.count_missing(state, scope).clause
         yield replace(each, description=each.description + clause)
 
 

@@ -13,7 +13,7 @@ Neither has any other effect of a heartbeat:
 - It clears no refusal: see `lockouts`.
 - Its holder is promised nothing, so an operator can end the wait at once.
 
-Only a session with leases is postponed. It is overdue until its holder renews it, or until it ends.
+Only a session with leases has a silence wait. A session is overdue until its holder renews it, or until it ends.
 """
 
 from collections.abc import Iterable
@@ -37,9 +37,17 @@ def due_in_ms(state: State, session: Session, clock_ms: int) -> int:
 
     A client renews thrice a TTL, so a heartbeat is overdue when half of the TTL is left.
     """
-    if session.id not in state.leases_by_session or session.deadline_ms >= _latest_deadline_ms(state, session):
+    is_needed = session.id in state.leases_by_session or _is_idle(state, session)
+    if not is_needed or session.deadline_ms >= _latest_deadline_ms(state, session):
         return session.ttl_ms // 2
     return session.deadline_ms - session.ttl_ms // 2 - clock_ms
+
+
+def _is_idle(state: State, session: Session) -> bool:
+    """Whether it had no leases when it was last heard. Its stream renews it, or a native call would look like a cut."""
+    if known := state.overdue.get(session.id):
+        return known.is_idle
+    return state.features.idle_holders and session.id not in state.leases_by_session
 
 
 def renew(state: State, session: Session) -> int:
@@ -62,7 +70,11 @@ def _note(state: State, session: Session) -> bool:
     """Record that the session is overdue. Return whether that is news, which the brakes have yet to judge."""
     if session.id in state.overdue:
         return False
-    state.overdue.put(session.id, Overdue(session.id, session.namespace, session.holder, state.heard_ms(session)))
+    is_idle = _is_idle(state, session)
+    record = Overdue(session.id, session.namespace, session.holder, state.heard_ms(session), is_idle=is_idle)
+    state.overdue.put(session.id, record)
+    if is_idle:
+        return False
     if (stream := state.streams.get(session.id)) and stream.verdict:
         state.streams.put(session.id, replace(stream, verdict=None))
     brakes.note_silence(state, session)

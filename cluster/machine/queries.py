@@ -17,6 +17,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import (
     brake_scopes,
+    brake_status,
     brakes,
     breakers,
     cuts,
@@ -24,6 +25,7 @@ from garbagetruck.cluster.machine import (
     doubts,
     expectations,
     features,
+    idle_holders,
     keeps,
     lateness,
     lockouts,
@@ -55,6 +57,7 @@ from garbagetruck.cluster.machine.model import (
     FleetBrake,
     HandlerAnswer,
     HandlerStores,
+    IdleLoss,
     Labels,
     Lease,
     MemberRecord,
@@ -434,22 +437,35 @@ class Queries:
         """How many holders the engaged brake of the fleet waits for."""
         return len(self._state.fleet_missing)
 
-    def missing_holders(self, namespace: str = brake_scopes.FLEET) -> brakes.Missing:
+    def missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
         """Whom a namespace's engaged brake waits for, or without a name the fleet's. It reads each of them."""
-        return brakes.count_missing(self._state, namespace)
+        return brake_status.count_missing(self._state, namespace)
+
+    def brake_needs_operator(self, scope: str) -> bool:
+        """See `brake_status.needs_operator`. The fleet's scope is empty."""
+        return brake_status.needs_operator(self._state, scope)
+
+    def scaled_in(self, scope: str) -> tuple[str, ...]:
+        """The namespaces in which this brake holds only the things of its missing holders."""
+        review = self._state.brake_reviews.get(scope)
+        return () if review is None else review.scaled_in
 
     def cut_off_holders(self) -> dict[str, int]:
-        """See `brakes.count_cut_off`, which comes first, and `silent_together`."""
-        without_streams = (each for each in self.silences() if not each.has_stream)
-        return self.silent_together(without_streams) | brakes.count_cut_off(self._state)
+        """See `brake_status.count_cut_off`, which comes first, and `silent_together`."""
+        return self.silent_together() | brake_status.count_cut_off(self._state)
 
     def silences(self) -> list[overdue.Silence]:
         """The silent sessions that are waited for, the earliest first."""
         return overdue.silences(self._state)
 
-    def silent_together(self, silences: Iterable[overdue.Silence]) -> dict[str, int]:
-        """See `cuts.count`. The fleet has the empty name, and may count the same holders again."""
-        return cuts.count(self._state, (self._state.overdue[each.session_id] for each in silences))
+    def silent_idle_holders(self) -> list[IdleLoss]:
+        """See `idle_holders.awaited`."""
+        return list(idle_holders.awaited(self._state))
+
+    def silent_together(self) -> dict[str, int]:
+        """See `cuts.count`. An open stream is no cut. The fleet's scope is empty, and may count holders again."""
+        unreachable = (self._state.overdue[each.session_id] for each in self.silences() if not each.has_stream)
+        return cuts.count(self._state, unreachable)
 
     def locked(self) -> list[Resource]:
         """See `witnesses.locked`."""

@@ -12,7 +12,17 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine import doubts, endings, keeps, lockouts, overdue, row_batches, sentences, transitions
+from garbagetruck.cluster.machine import (
+    doubts,
+    endings,
+    keeps,
+    lockouts,
+    overdue,
+    row_batches,
+    scale_ins,
+    sentences,
+    transitions,
+)
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
 from garbagetruck.cluster.machine.model import (
@@ -266,6 +276,8 @@ def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) 
     resource = state.resources[key]
     if keep and resource.holds and state.features.lockouts:
         resource = lockouts.note_kept(state, resource, lease.holder)
+    if end.expired:
+        resource = scale_ins.with_loss(state, resource, lease)
     is_last = resource.leases == (lease.id,)
     ends = _with_end(state, resource, end)
     if keep:
@@ -328,7 +340,8 @@ def fall_due(state: State, orphan: Resource) -> None:
         state.blocked.put(orphan.key, Marked(*orphan.key))
         state.note_delay(orphan)
         return
-    transitions.fall_due(state, orphan)
+    is_unrelated = orphan.lost_by is not None and scale_ins.is_unrelated(state, orphan)
+    transitions.fall_due(state, orphan, is_unrelated=is_unrelated)
     state.emit(EventType.CLEANUP_DUE, orphan.namespace, orphan.name)
 
 

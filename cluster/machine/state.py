@@ -53,6 +53,7 @@ from garbagetruck.cluster.machine.model import (
     AwaitedHold,
     BatchProgress,
     Bounds,
+    BrakeReview,
     Breaker,
     Chronicle,
     Cleaned,
@@ -69,6 +70,7 @@ from garbagetruck.cluster.machine.model import (
     HandlerAnswer,
     HandlerStores,
     HolderKey,
+    IdleLoss,
     Keeping,
     Kept,
     LateAttempt,
@@ -247,16 +249,19 @@ class OverdueTable(Table[str, Overdue]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Overdue, _id)
         self.holders: dict[str, Counter[str]] = {}
-        """Namespace -> holder -> how many of its sessions are overdue; never 0."""
+        """Namespace -> holder -> how many of its sessions are overdue, and not idle; never 0."""
 
     @override
     def put(self, key: str, record: Overdue) -> None:
-        self.holders.setdefault(record.namespace, Counter())[record.holder] += key not in self.rows
+        if key not in self.rows and not record.is_idle:
+            self.holders.setdefault(record.namespace, Counter())[record.holder] += 1
         super().put(key, record)
 
     @override
     def pop(self, key: str) -> Overdue:
         record = super().pop(key)
+        if record.is_idle:
+            return record
         counts = self.holders[record.namespace]
         counts[record.holder] -= 1
         if not counts[record.holder]:
@@ -387,6 +392,9 @@ class State:
         """At most one row. A cluster that was founded before feature level 12 has none."""
         self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
         self.batch_progress = Table(digest, 122, BatchProgress, _resource_key)
+        self.idle_losses = Table(digest, 123, IdleLoss, lambda each: (each.namespace, each.holder))
+        """In order of time."""
+        self.brake_reviews = Table(digest, 124, BrakeReview, lambda each: each.scope)
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""

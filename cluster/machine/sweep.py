@@ -14,7 +14,19 @@ from typing import Any, TypeVar
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import brakes, cleanups, endings, keeps, leases, overdue, resources, sentences
+from garbagetruck.cluster.machine import (
+    brakes,
+    cleanups,
+    cuts,
+    endings,
+    idle_holders,
+    keeps,
+    leases,
+    overdue,
+    resources,
+    scale_ins,
+    sentences,
+)
 from garbagetruck.cluster.machine.indexes import Lane, TimerKind
 from garbagetruck.cluster.machine.model import (
     HISTORY_MIB_DEFAULT,
@@ -52,9 +64,11 @@ def sweep(state: State) -> bool:
             budget -= share - left
             fell_due |= ended_grace
     for namespace in sorted(touched):
+        cuts.judge_idle(state, namespace)
         brakes.judge(state, namespace)
     for namespace in list(state.brake_missing):
         brakes.end_if_over(state, namespace)
+        scale_ins.review_if_due(state, namespace)
     brakes.judge_fleet(state, alarmed=bool(touched) or fell_due)
     if state.stories_ms_max:
         _forget_old(state)
@@ -92,6 +106,8 @@ def _sweep_lane(state: State, lane: Lane, budget: int, touched: set[str]) -> tup
         elif overdue.outlives(state, state.sessions[key]):
             touched.add(state.sessions[key].namespace)
         else:
+            if idle_holders.note_expiry(state, state.sessions[key]):
+                touched.add(state.sessions[key].namespace)
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
             budget = _drain_sessions(state, namespace, budget, touched)
     return budget, fell_due

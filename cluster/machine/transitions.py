@@ -315,8 +315,8 @@ def retime(state: State, resource: Resource, due_ms: int) -> None:
     _move(state, "retime", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
 
 
-def fall_due(state: State, resource: Resource) -> None:
-    _move(state, "fall_due", resource, resource)
+def fall_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
+    _move(state, "fall_due", resource, replace(resource, is_unrelated=is_unrelated))
 
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------

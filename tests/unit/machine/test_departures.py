@@ -145,11 +145,11 @@ def test_killed_pods_with_long_ttls_replace_nobody():
     assert pods.is_braked()
 
 
-@pytest.mark.parametrize(("how", "later"), [("kill", "warning"), ("cut", "critical")])
-def test_a_brake_is_critical_only_after_minutes_of_silence(how, later):
+@pytest.mark.parametrize(("how", "first", "later"), [("kill", "info", "info"), ("cut", "warning", "critical")])
+def test_a_brake_is_critical_only_after_minutes_of_silence(how, first, later):
     pods = Pods(4)
     getattr(pods, how)(0, 1, 2)
-    for span_ms, severity in (MINUTE_MS, "warning"), (5 * MINUTE_MS, later):
+    for span_ms, severity in (MINUTE_MS, first), (5 * MINUTE_MS, later):
         pods.run(span_ms)
         assert [each.severity for each in notices.held_back(pods.log.machine, pods.log.at_ms, {}, {})] == [severity]
 

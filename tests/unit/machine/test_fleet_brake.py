@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from garbagetruck.cluster.machine import brakes, mass_losses
+from garbagetruck.cluster.machine import brake_scopes, mass_losses
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import EventType, FleetSettings, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import OpenBreaker, SetFleetBrake
@@ -182,7 +182,7 @@ def test_i4_renewing_other_lease_counts_as_return(alone: bool) -> None:
 
 def test_missing_holder_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Holders with another name at each start crash now and then, and no operator comes for weeks."""
-    monkeypatch.setattr(brakes, "AWAITED_MAX", 20)
+    monkeypatch.setattr(brake_scopes, "AWAITED_MAX", 20)
     fleet = Fleet(10, namespaces=10)
     log = fleet.log
     log.outlast(TTL_MS)

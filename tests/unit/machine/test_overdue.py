@@ -58,11 +58,13 @@ def test_stream_renews_only_an_overdue_session(log, session):
     assert left_ms(log, session) == 60_000
 
 
-def test_stream_does_not_renew_a_session_without_leases(log):
+@pytest.mark.parametrize(("level", "expected_ms"), [(11, 100), (12, 1_000)])
+def test_stream_renews_a_session_without_leases_since_level_12(level, expected_ms):
+    log = MachineDriver().begin(level=level)
     session = log.session(ttl_ms=1_000).id
     log.advance(900)
     log.one(log.streaming(session))
-    assert left_ms(log, session) == 100
+    assert left_ms(log, session) == expected_ms
 
 
 @pytest.mark.parametrize("beats_ms", [0, 1_800_000])

@@ -241,9 +241,10 @@ def test_mass_cut_has_a_notice_at_once_and_its_brake_after_the_wait():
     hosts = Hosts(8)
     hosts.cut(*range(7))
     hosts.run(2 * TTL_MS)
-    assert "7 at once" in hosts.notices()[0].description
+    assert {each.severity for each in hosts.notices()} == {"info"}
     assert not hosts.log.machine.cut_off_holders(), "with open streams they may be in native calls"
     hosts.run(MINUTE_MS)
+    assert "7 at once" in hosts.notices()[0].description
     assert hosts.log.machine.cut_off_holders() == {"default": 7, "": 7}
     hosts.skip(10 * MINUTE_MS)
     assert (hosts.notices()[0].severity, hosts.is_braked()) == (notices.Severity.CRITICAL, False)
