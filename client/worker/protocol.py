@@ -418,6 +418,7 @@ class _Worker:
             within_kept=sent.within_kept,
             clock=partial(self._left_s, deadline_ns),
             quiet_ms=sent.quiet_ms if sent.HasField("quiet_ms") else None,
+            orphaned_for_ms=sent.orphaned_for_ms,
         )
 
     async def _answer(self, sent: worker_pb2.Task, answer: TaskAnswer) -> None:

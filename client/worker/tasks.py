@@ -76,8 +76,9 @@ class Task:
     sizes: list[int] = field(default_factory=list, repr=False)
     """What `removed` was given, unchecked."""
     quiet_ms: int | None = field(default=None, repr=False)
-    """As in the API's `Task`, like the next."""
+    """As in the API's `Task`, like those that follow."""
     founded_ms: int = field(default=0, repr=False)
+    orphaned_for_ms: int = field(default=0, repr=False)
 
     @property
     def remaining(self) -> float:
@@ -346,7 +347,10 @@ def _observed(task: Task, result: object) -> TaskAnswer:
     if task.answer is None:
         identity, size = _identity(result), getattr(result, "size_bytes", None)  # as of a handler's `SizedIdentity`
         size_bytes = size if _is_size(size) else None
-        return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=identity, size_bytes=size_bytes)
+        is_cached = getattr(result, "is_cached", None) is True  # as of the `file` handler's `CachedIdentity`
+        return TaskAnswer(
+            outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=identity, size_bytes=size_bytes, is_cached=is_cached
+        )
     if task.answer.outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE:
         return TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED)
     if task.answer.outcome in {

@@ -263,6 +263,10 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.quiet_ms(resource)
 
     @override
+    def orphaned_for_ms(self, resource: Resource) -> int:
+        return self._machine.orphaned_for_ms(resource)
+
+    @override
     def founded_ms(self) -> int:
         return self._machine.founded_unix_ms
 

@@ -70,7 +70,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
-from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
+from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
@@ -143,9 +143,10 @@ class Attempt:
         assert resource.cleanup is not None, "a due resource has a cleanup"
         self.handler = registered.handler
         self.parameters = dict(resource.cleanup.parameters)
-        quiet_ms = context.ledger.quiet_ms(resource)
-        self.observed = self.parameters if quiet_ms is None else Doubted(self.parameters, quiet_ms)
+        self.observed = self.parameters
         """The parameters for `observe`."""
+        if (quiet_ms := context.ledger.quiet_ms(resource)) is not None:
+            self.observed = Doubted(self.parameters, quiet_ms, context.ledger.orphaned_for_ms(resource))
         self.line = (resource.namespace, id(registered.settings))
         """Equal for attempts that may share a batch. The commit queue lets namespaces take turns."""
         self.timeout_ms = registered.settings.attempt_timeout_ms or context.settings.attempt_timeout_ms
@@ -160,6 +161,8 @@ class Attempt:
         self._found: str | CleanupResult = ABSENT
         """The target's identity, or a failure to report without cleaning."""
         self._size_bytes: int | None = None
+        self._is_cached = False
+        """Whether other hosts may still reach the target by its name after the cleanup: see `CachedIdentity`."""
         self._tally: Tally | None = None
         """Only for a cleanup that deletes rows in batches."""
         self._claim: CleanupClaimed | None = None
@@ -195,7 +198,8 @@ class Attempt:
             case None if type(identity) is BatchedIdentity:
                 self._plan_batches(identity)
             case None if isinstance(identity, str) and _is_valid(identity):
-                if isinstance(identity, SizedIdentity):
+                if isinstance(identity, (SizedIdentity, CachedIdentity)):
+                    self._is_cached = type(identity) is CachedIdentity
                     self._size_bytes = size_of(identity.size_bytes) if ledger.features().sizes else None
                     identity = str(identity)
                 self._decide(identity)
@@ -285,6 +289,8 @@ class Attempt:
         if not isinstance(found, str):
             return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
         embargo_ms = self._registered.embargo_ms(self.parameters, found)
+        if self._is_cached and self._registered.settings.embargo_ms is None:
+            embargo_ms = max(embargo_ms, CACHED_MS_MAX)
         is_embargoed = embargo_ms and self._context.ledger.readable().embargoes
         batches = () if self._tally is None else self._tally.reserved
         return ClaimCleanup(*of, duration_ms, found, embargo_ms if is_embargoed else None, self._size_bytes, batches)
@@ -397,7 +403,8 @@ class Attempt:
     def _with_details(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
         if not self._context.ledger.features().sizes:
             return report
-        lifts = not self._registered.settings.embargo_after_success and report.result in _SUCCESSES
+        outlasts_success = self._registered.settings.embargo_after_success or self._is_cached
+        lifts = not outlasts_success and report.result in _SUCCESSES
         return replace(report, removed_bytes=size_of(result.removed_bytes), lifts_embargo=lifts)
 
     def _fault(self, result: object, error: BaseException | None) -> str:

@@ -77,6 +77,9 @@ class Ledger(Protocol):
     def quiet_ms(self, resource: Resource) -> int | None:
         """What its handler has to ask the store: see `machine/witnesses.py`."""
 
+    def orphaned_for_ms(self, resource: Resource) -> int:
+        """How far back its handler has to look for a writer: see `machine/witnesses.py`."""
+
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
         """How far its cleanup has come: see `machine/row_batches.py`."""
 

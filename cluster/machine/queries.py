@@ -475,6 +475,10 @@ class Queries:
         """See `witnesses.quiet_ms`."""
         return witnesses.quiet_ms(self._state, resource)
 
+    def orphaned_for_ms(self, resource: Resource) -> int:
+        """See `witnesses.orphaned_for_ms`."""
+        return witnesses.orphaned_for_ms(self._state, resource)
+
     @property
     def holders(self) -> int:
         """How many holders have leases, over all namespaces."""

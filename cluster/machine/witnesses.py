@@ -30,11 +30,27 @@ def quiet_ms(state: State, resource: Resource) -> int | None:
     is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""  # a holder itself names nobody
     if resource.grace_ended or (is_revoked and not resource.lost_a_lease):
         return None
-    if not (resource.quiet_ms and resource.is_intact):  # a cleanup that has begun changes the thing itself
+    return resource.quiet_ms if resource.quiet_ms and _may_wait_for_writer(state, resource) else 0
+
+
+def orphaned_for_ms(state: State, resource: Resource) -> int:
+    """How long ago the last lease of a temporary thing ended. 0: nobody needs to look for a later change.
+
+    A timeout can end a block while its thread or child goes on writing. Only a change after the release shows that.
+    """
+    if resource.quiet_ms:  # its holder has died, so every recent change counts
         return 0
+    if DRAWN_NAME.search(resource.name) and _may_wait_for_writer(state, resource):
+        return max(0, state.clock_ms - resource.orphaned_ms)
+    return 0
+
+
+def _may_wait_for_writer(state: State, resource: Resource) -> bool:
+    if not resource.is_intact:  # a cleanup that has begun changes the thing itself
+        return False
     answer = state.answers.rows.get(resource.key)  # the wait counts from the first look, which a pause may delay
     waited_ms = state.clock_ms - answer.since_ms if answer and not answer.is_locked else 0
-    return resource.quiet_ms if waited_ms < state.namespaces[resource.namespace].silence_wait_ms else 0
+    return waited_ms < state.namespaces[resource.namespace].silence_wait_ms
 
 
 def locked(state: State) -> list[Resource]:

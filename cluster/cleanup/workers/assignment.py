@@ -33,7 +33,7 @@ from garbagetruck.cluster.handlers.interface import (
     SizedIdentity,
     Verdict,
 )
-from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
+from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted, Locked
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
 from garbagetruck.v1 import worker_pb2
 
@@ -109,12 +109,15 @@ class Assignment(StandIn):
         task.message.timeout_ms = int(self._observe_timeout_s * WORKER_SHARE * 1_000)
         if isinstance(parameters, Doubted):
             task.message.quiet_ms = parameters.quiet_ms
+            task.message.orphaned_for_ms = parameters.orphaned_for_ms
         time_s = self._observe_timeout_s * LEADER_SHARE
         answer = await self._ask(task, time_s, time_s)
         assert answer is not None, "observing is never begun"
         match answer.outcome:
             case worker_pb2.TASK_OUTCOME_OBSERVED:
                 is_sized = answer.HasField("size_bytes") and 0 <= answer.size_bytes <= BYTES_MAX
+                if answer.is_cached:
+                    return CachedIdentity(answer.identity, answer.size_bytes if is_sized else None)
                 return SizedIdentity(answer.identity, answer.size_bytes) if is_sized else answer.identity
             case worker_pb2.TASK_OUTCOME_NOT_YET if answer.is_locked:
                 raise Locked

@@ -214,6 +214,7 @@ class Task(_message.Message):
     WITHIN_KEPT_FIELD_NUMBER: _builtins.int
     QUIET_MS_FIELD_NUMBER: _builtins.int
     FOUNDED_MS_FIELD_NUMBER: _builtins.int
+    ORPHANED_FOR_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
@@ -252,6 +253,10 @@ class Task(_message.Message):
     """CLEAN: when the cluster was founded, in milliseconds since 1970. 0: not known, as before version 0.7. A cluster
     that is founded again with the same id begins with low tokens, so a worker that stores tokens then forgets them.
     """
+    orphaned_for_ms: _builtins.int
+    """OBSERVE: the last lease of this temporary thing ended so many milliseconds ago. If it is a folder that has changed
+    since then, a worker should answer NOT_YET until the changes stop. 0: there is no need to look.
+    """
     def __init__(
         self,
         *,
@@ -271,10 +276,11 @@ class Task(_message.Message):
         within_kept: _builtins.str = ...,
         quiet_ms: _builtins.int | None = ...,
         founded_ms: _builtins.int = ...,
+        orphaned_for_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "quiet_ms", b"quiet_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "founded_ms", b"founded_ms", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "founded_ms", b"founded_ms", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "orphaned_for_ms", b"orphaned_for_ms", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__quiet_ms: _TypeAlias = _typing.Literal["quiet_ms"]  # noqa: Y015
     _WhichOneofArgType__quiet_ms: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms"]  # noqa: Y015
@@ -360,6 +366,7 @@ class TaskAnswer(_message.Message):
     REMOVED_BYTES_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     IS_LOCKED_FIELD_NUMBER: _builtins.int
+    IS_CACHED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task's id."""
     outcome: Global___TaskOutcome.ValueType
@@ -390,6 +397,10 @@ class TaskAnswer(_message.Message):
     """With OBSERVED: the size of the whole target, likewise. It counts if the answer to the deletion is lost."""
     is_locked: _builtins.bool
     """With NOT_YET, in place of a reason and a delay: a process has the lock of an open block."""
+    is_cached: _builtins.bool
+    """With OBSERVED: other hosts may still reach the target by its cached name after the cleanup, as on NFS with a trash.
+    The name then cannot be leased for a minute after the attempt's deadline, or for the handler's `embargo`.
+    """
     def __init__(
         self,
         *,
@@ -405,10 +416,11 @@ class TaskAnswer(_message.Message):
         removed_bytes: _builtins.int | None = ...,
         size_bytes: _builtins.int | None = ...,
         is_locked: _builtins.bool = ...,
+        is_cached: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "removed_bytes", b"removed_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "duration_us", b"duration_us", "identity", b"identity", "is_locked", b"is_locked", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "removed_bytes", b"removed_bytes", "retry_after_ms", b"retry_after_ms", "size_bytes", b"size_bytes", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes", "_size_bytes", b"_size_bytes", "duration_us", b"duration_us", "identity", b"identity", "is_cached", b"is_cached", "is_locked", b"is_locked", "of_target", b"of_target", "outcome", b"outcome", "reason", b"reason", "removed_bytes", b"removed_bytes", "retry_after_ms", b"retry_after_ms", "size_bytes", b"size_bytes", "task_id", b"task_id", "trash_until_wall_ms", b"trash_until_wall_ms", "untouched", b"untouched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__removed_bytes: _TypeAlias = _typing.Literal["removed_bytes"]  # noqa: Y015
     _WhichOneofArgType__removed_bytes: _TypeAlias = _typing.Literal["_removed_bytes", b"_removed_bytes"]  # noqa: Y015

@@ -70,6 +70,10 @@ class MachineLedger(Ledger):
         return self.driver.machine.quiet_ms(resource)
 
     @override
+    def orphaned_for_ms(self, resource: Resource) -> int:
+        return self.driver.machine.orphaned_for_ms(resource)
+
+    @override
     def founded_ms(self) -> int:
         return 0
 

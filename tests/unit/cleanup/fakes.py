@@ -172,6 +172,10 @@ class FakeLedger(Ledger):
         return None
 
     @override
+    def orphaned_for_ms(self, resource: Resource) -> int:
+        return 0
+
+    @override
     def founded_ms(self) -> int:
         return 0
 

@@ -154,6 +154,24 @@ async def test_i1_lease_during_observation_wins(place):
     assert await worker.poll() == []
 
 
+@pytest.mark.parametrize(
+    ("limits", "is_blocked"), [({}, True), ({"embargo_after_success": False}, True), ({"embargo_ms": 0}, False)]
+)
+async def test_i14_cached_name_is_blocked_for_a_minute_after_the_deadline(limits, is_blocked):
+    async with workplace(**limits) as place:
+        worker = await place.join(fences=True)
+        place.orphan()
+        worker.answer(await worker.take(), "OBSERVED", identity="v1", is_cached=True)
+        task = await worker.take()
+        assert worker.begin(task) > 0
+        worker.answer(task, "DONE")
+        await place.until_over("p")
+        place.ledger.advance((ATTEMPT_S + 59) * 1_000)
+        assert can_be_leased(place) is not is_blocked
+        place.ledger.advance(3_000)
+        assert can_be_leased(place)
+
+
 @pytest.mark.parametrize("fences", [False, True])
 async def test_embargo_follows_unless_the_worker_fences(place, fences):
     worker = await place.join(fences=fences)

@@ -8,6 +8,7 @@ from garbagetruck.cli.processes.worker_files import FileCleaner
 from garbagetruck.client.worker.tasks import Task, Threads, clean_with, observe_with
 from garbagetruck.cluster.cleanup.workers.assignment import result_of
 from garbagetruck.cluster.handlers.interface import CleanupResult, SizedIdentity, Verdict
+from garbagetruck.cluster.handlers.witnesses import CachedIdentity
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
 
@@ -50,7 +51,13 @@ def test_leader_drops_bad_size(size):
 
 
 @pytest.mark.parametrize(
-    ("identity", "fields"), [("v1", {}), (SizedIdentity("v1", 0), {"size_bytes": 0}), (SizedIdentity("v1", -1), {})]
+    ("identity", "fields"),
+    [
+        ("v1", {}),
+        (SizedIdentity("v1", 0), {"size_bytes": 0}),
+        (SizedIdentity("v1", -1), {}),
+        (CachedIdentity("v1", 7), {"size_bytes": 7, "is_cached": True}),
+    ],
 )
 async def test_observed_size_is_answered(identity, fields):
     answer = await answer_of(observe_with, lambda task: identity)

@@ -35,6 +35,39 @@ def test_only_the_lock_counts_for_other_things():
     assert asked(log) == 0
 
 
+def released(name=DRAWN):
+    log = MachineDriver().begin()
+    lease = log.lease(name, ttl_ms=30_000, cleanup=file(name), renewed=True)
+    log.advance(5_000)
+    log.release(lease.id)
+    log.advance(2_000)
+    return log
+
+
+def looks_back_ms(log, name=DRAWN):
+    return log.machine.orphaned_for_ms(log.resource(name))
+
+
+def test_i18_temporary_thing_is_searched_back_to_its_release():
+    assert looks_back_ms(released()) == 2_000
+    assert looks_back_ms(released("named"), "named") == 0
+
+
+def test_i4_late_writer_is_waited_for_only_during_the_silence_wait():
+    log = released()
+    log.one(log.postponing(DRAWN, again_in_ms=1_000))
+    log.advance(59 * MINUTE_MS)
+    assert looks_back_ms(log) > 0
+    log.advance(2 * MINUTE_MS)
+    assert looks_back_ms(log) == 0
+
+
+def test_i4_cleanup_does_not_wait_for_its_own_changes():
+    log = released()
+    log.claim(DRAWN)
+    assert looks_back_ms(log) == 0
+
+
 def test_i18_brief_reader_does_not_end_the_wait_for_quiet():
     log = orphaned()
     log.release(log.lease(DRAWN, "reader", renewed=True).id)
