@@ -19,7 +19,7 @@ from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
-from garbagetruck.cluster.handlers.file.uses import require_unused
+from garbagetruck.cluster.handlers.file.uses import require_no_late_writer, require_unused
 from garbagetruck.cluster.handlers.file.walk import Folders, ForbiddenError, RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
@@ -46,7 +46,7 @@ class FileCleaner:
         parameters = {"path": task.path}
         try:
             return await self._handler.observe(
-                parameters if task.quiet_ms is None else Doubted(parameters, task.quiet_ms)
+                parameters if task.quiet_ms is None else Doubted(parameters, task.quiet_ms, task.orphaned_for_ms)
             )
         except NotYet as answer:
             _put_off(task, answer)
@@ -91,6 +91,8 @@ def observe_uses(root: HostRoot, task: Task) -> str:
                 place, status = locate({"path": task.path}, [Root("", root.real, root.real)]), Path(root.real).stat()
                 with Batch(Folders(place.root, (status.st_dev, status.st_ino))) as batch:
                     require_unused(batch, place, status.st_dev, root.ID_NAME, task.quiet_ms)
+                    if task.orphaned_for_ms:
+                        require_no_late_writer(batch, place, status.st_dev, task.orphaned_for_ms / 1_000)
     except NotYet as answer:
         _put_off(task, answer)
     return NOT_OBSERVED

@@ -6,7 +6,7 @@ import pytest
 
 from tests.architecture.checkout import ROOT as CHECKOUT
 from tests.deploy.nfs.guest import booted
-from tests.deploy.nfs.site import ADVISED, NODES, ROOT, SCRATCH, USER, Site
+from tests.deploy.nfs.site import ADVISED, NODES, POINTS, ROOT, SCRATCH, USER, Site
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
 
@@ -214,6 +214,60 @@ def test_i16_a_swapped_link_above_a_root_is_followed_at_once(site):
     assert program("examine(state, markers).root.real") == "/srv/scratch/releases/2"
 
 
+RETRIED_JOB = """
+def write(result, text):
+    if not result.exists():
+        result.parent.mkdir(parents=True, exist_ok=True)
+        result.touch()
+    with result.open("r+") as file:
+        file.write(text)
+
+def is_retried():
+    result.exists()  # looking must not prolong the cache
+    try:
+        lease = acquire()
+    except gt.ResourceBeingCleaned:
+        return False
+    try:
+        write(result, "good")
+    except OSError:
+        truck.release(lease)
+        return False
+    truck.release(lease, keep_resource=True)
+    return True
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "handler"), [("folder", "file"), ("file", "file"), ("folder", "scratch"), ("linked", "scratch")]
+)
+def test_i14_the_result_of_a_retry_is_at_its_path(site, app, request, kind, handler):
+    """The job's mount caches every name for a minute, which by default only a quiet folder reaches."""
+    root, disk = (ROOT, "first") if handler == "file" else (SCRATCH, "second")
+    site.mount("app", "nosharecache,actimeo=60", disk, "/mnt/uploads")
+    request.addfinalizer(lambda: site.type("umount /mnt/uploads"))
+    path = f"{root}/retried-{kind}/7"
+    result = f"{path}/result" if kind == "folder" else path
+    app(RETRIED_JOB)
+    app(f"""
+        truck = stack.enter_context(gt.connect_sync())
+        result = Path({result.replace(POINTS[disk], "/mnt/uploads")!r})
+        acquire = lambda: truck.acquire({path!r}, holder="app", ttl=600, cleanup="{handler}:path={path}")
+        lease = acquire()
+        write(result, "bad")
+        if {kind == "linked"}:
+            os.link(result, result.with_name("other"))
+        result.stat()
+        truck.release(lease)
+    """)
+    site.until_gone(path)
+    assert app("result.exists()"), "the cache is stale"
+
+    site.until(lambda: app("is_retried()"))
+
+    assert site.on_server(result) == "good"
+
+
 def test_the_trash_is_restored_from_another_host(site, app):
     path = app(f"file = stack.enter_context(gt.temp_file({ROOT!r})); file.path.write_text('again'); file.path")
     app("stack.close()")
@@ -245,6 +299,25 @@ def test_i18_a_folder_stays_while_an_orphan_writes_to_an_open_file(site):
     assert site.on_server(folder) == "video\n"
     site.type(f"kill {writer}")
     site.until_gone(folder)
+
+
+def test_i18_a_released_folder_waits_only_for_later_changes(site, app):
+    finished, written = app(f"""
+        import subprocess
+        with gt.temp_dir({ROOT!r}, grace=5) as written, gt.temp_dir({ROOT!r}, grace=5) as finished:
+            loop = "mkdir deep; while echo frame >> deep/video; do sleep 0.5; done"
+            encoder = subprocess.Popen(["sh", "-c", loop], cwd=written.path, stdin=subprocess.DEVNULL)
+            (finished / "video").write_text("frame")
+        truck = stack.enter_context(gt.connect_sync())
+        finished.path, written.path
+    """)
+    site.until_gone(finished)
+    site.until(lambda: "still writes" in app(f"str(truck.resources.explain({written!r}))"))
+
+    assert "still writes" not in app(f"str(truck.resources.explain({finished!r}))")
+    assert site.on_server(written) == "deep\n"
+    app("encoder.kill()")
+    site.until_gone(written)
 
 
 @pytest.mark.parametrize("trash", ["", "7d"], ids=["no-trash", "trash"])

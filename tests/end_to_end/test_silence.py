@@ -17,10 +17,11 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
-from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN
+from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER_RELEASE
 from garbagetruck.cluster.handlers.witnesses import Locked
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.programs import program
 from tests.support.applications import running
 from tests.support.sizes import long_except
 from tests.support.users import ANN, as_user, needs_root
@@ -305,3 +306,65 @@ def test_i18_folder_of_a_killed_task_outlasts_its_encoder(scene, tmp_path):
     stopped_s = time.monotonic()
     until(lambda: not work.exists())
     assert time.monotonic() - stopped_s > 2
+
+
+ENCODER = 'while [ ! -e "$ENOUGH" ]; do mkdir -p "$0/frames"; echo >> "$0/frames/all"; sleep 0.2; done'
+SOFT_LIMIT = """
+    import contextlib, os, subprocess, garbagetruck
+    with contextlib.suppress(subprocess.TimeoutExpired), garbagetruck.temp_dir(grace=2) as work:
+        (work / "file").touch()
+        print(work, flush=True)
+        subprocess.Popen(["sh", "-c", os.environ["ENCODER"], work]).wait(0.5)
+"""
+WAIT_FOR = """
+    import asyncio, contextlib, os, subprocess, garbagetruck
+    async def job():
+        async with garbagetruck.temp_dir(grace=2) as work:
+            (work / "file").touch()
+            print(work, flush=True)
+            await asyncio.wait_for(asyncio.to_thread(subprocess.run, ["sh", "-c", os.environ["ENCODER"], work]), 0.5)
+    with contextlib.suppress(TimeoutError):
+        asyncio.run(job())
+"""
+ABORT_SIGNAL = """
+    require("garbagetruck-cluster").tempDir({ graceMs: 2000 }, async (work) => {
+      require("fs").writeFileSync(`${work.path}/file`, "");
+      console.log(work.path);
+      const encoder = require("child_process").spawn("sh", ["-c", process.env.ENCODER, work.path]);
+      await require("events").once(encoder, "exit", { signal: AbortSignal.timeout(500) });
+    }).catch((error) => console.error(error.message));
+"""
+
+
+def outlasts_its_writer(scene, tmp_path, command, **variables):
+    enough = tmp_path / "enough"
+    _, work = scene.start(*command, namespace="default", ENCODER=ENCODER, ENOUGH=str(enough), **variables)
+    scene.until_put_off(work, WRITTEN_AFTER_RELEASE, "default")
+    assert (work / "file").exists()
+    notices = until(lambda: [each for each in scene.operator.status().cleanup.held_back if each.kind == "not_yet"])
+    assert {each.severity for each in notices} == {"info"}
+    enough.touch()
+    until(lambda: scene.operator.resources.explain(str(work)).resource.state == "cleaned", 60)
+    assert not work.exists()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("source", [SOFT_LIMIT, WAIT_FOR], ids=["child", "thread"])
+def test_i18_folder_waits_for_work_that_outlives_a_timeout(scene, tmp_path, source):
+    outlasts_its_writer(scene, tmp_path, python(source))
+
+
+@pytest.mark.long
+def test_i18_folder_of_node_js_waits_after_a_timeout(scene, tmp_path, node_project):
+    modules = str(node_project / "node_modules")
+    outlasts_its_writer(scene, tmp_path, (program("node"), "-e", ABORT_SIGNAL), NODE_PATH=modules)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("flags", [("--trash", "7d"), ("--", "sh", "-c", 'rm -rf -- "$CLEANUP_PATH"')])
+def test_i18_worker_waits_after_a_timeout(scene, tmp_path, flags):
+    (root := tmp_path.resolve() / "root").mkdir()
+    command = GARBAGETRUCK, "worker", "host", "--root", root, *flags
+    worker = scene.enter_context(running(*command, env=scene.variables("default"), stderr=subprocess.PIPE, text=True))
+    assert any(line.startswith("ready") for line in worker.stderr)
+    outlasts_its_writer(scene, tmp_path, python(SOFT_LIMIT), GARBAGETRUCK_DIR=str(root))

@@ -19,6 +19,7 @@ import socket
 import time
 from typing import Self
 
+from garbagetruck.base.nfs import is_exported, is_nfs
 from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceTable
 from garbagetruck.cluster.handlers.file.trash import TRASH, Trash, opened_trash
@@ -44,6 +45,7 @@ class Batch:
         self._id_file: int | None = None
         self._has_trash: bool | None = None
         self._trash: Trash | None = None
+        self._has_nfs_clients: bool | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -59,6 +61,12 @@ class Batch:
             with contextlib.suppress(OSError):
                 self._id_file = open_plain(name, os.O_RDONLY, dir_fd=self.folders.root())
         return self._id_file
+
+    def has_nfs_clients(self, real: str, device: int) -> bool:
+        """Whether the root, which has this path and device, is mounted over NFS, or exported by this machine."""
+        if self._has_nfs_clients is None:
+            self._has_nfs_clients = is_nfs(device) or is_exported(real)
+        return self._has_nfs_clients
 
     def opened(self, parents: list[bytes]) -> int | None:
         """As `Folders.opened`."""

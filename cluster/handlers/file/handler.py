@@ -14,6 +14,7 @@ Must not know: how a thing is removed (removal.py).
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -47,20 +48,28 @@ from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine, problem_with
 from garbagetruck.cluster.handlers.file.trash import TRASH
-from garbagetruck.cluster.handlers.file.uses import require_unused
-from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity
+from garbagetruck.cluster.handlers.file.uses import (
+    LongWalkError,
+    may_be_reused_from_cache,
+    require_no_late_writer,
+    require_unused,
+)
+from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity, is_of_file
 from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
     CleanupCall,
     CleanupResult,
     InvalidParametersError,
+    NotYet,
     ObservationError,
+    SizedIdentity,
     Space,
     Store,
     Verdict,
     WrongStore,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_duration_ms, read_options
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted
 
 ROOTS_MAX = 64
 TRASH_MS_MIN = 1_000
@@ -69,6 +78,9 @@ LOCK_RETRY_S_MIN = 0.01
 LOCK_RETRY_S_MAX = 0.25
 LOCK_WAIT_S_MAX = 5.0
 """A lock that stays taken for so long disables the handler until it is free. Its holder needs milliseconds."""
+WALK_WAIT_S_MAX = 3.0
+"""A search for writers that has queued for longer is postponed, because a timeout would count as a failure."""
+WALKS_BUSY = "other large folders are being checked for writers first"
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
@@ -277,7 +289,7 @@ class FileHandler(BatchHandler):
                         start(position, partial(self.observe, each))
                 while inbox.expected:
                     for position, identity, error in await inbox.take():
-                        if isinstance(error, RootChangedError):
+                        if isinstance(error, (RootChangedError, LongWalkError)):
                             start(position, partial(self.observe, parameters[position]))
                         else:
                             answer(position, identity, error)
@@ -335,19 +347,37 @@ class FileHandler(BatchHandler):
                 raise
             raise WrongStore(str(error)) from error
 
-    def _observe(self, parameters: Mapping[str, str], place: Place) -> Awaitable[str]:
-        return self._observations_of(place.root, parameters)(self._looking_at(parameters, place))
+    async def _observe(self, parameters: Mapping[str, str], place: Place) -> str:
+        try:
+            return await self._observations_of(place.root, parameters)(self._looking_at(parameters, place))
+        except LongWalkError:
+            return await self._queue(self._walks, place.root, 1)(self._looking_at(parameters, place, is_brief=False))
 
-    def _looking_at(self, parameters: Mapping[str, str], place: Place) -> Callable[[Batch], str]:
+    def _looking_at(
+        self, parameters: Mapping[str, str], place: Place, *, is_brief: bool = True
+    ) -> Callable[[Batch], str]:
+        """Return the blocking part of `observe`. With `is_brief`, that may raise `LongWalkError`."""
         device, _ = self._identity(place.root.name)
+        queued_s = 0.0 if is_brief else time.monotonic()
 
         def look(batch: Batch) -> str:
+            waited_s = 0.0 if is_brief else time.monotonic() - queued_s
+            if waited_s > WALK_WAIT_S_MAX:
+                raise NotYet(WALKS_BUSY, again_in_s=WALK_WAIT_S_MAX)
             try:
                 found = observe(place, batch.folders, device, directories=self._options.directories)
                 if isinstance(parameters, Doubted):
                     require_unused(batch, place, device, self._markers.ID_NAME, parameters.quiet_ms)
+                    if parameters.orphaned_for_ms and found != ABSENT and not is_of_file(found):
+                        orphaned_for_s = parameters.orphaned_for_ms / 1_000 + waited_s
+                        require_no_late_writer(batch, place, device, orphaned_for_s, is_brief=is_brief)
             except OSError as error:
                 raise ObservationError(f"{place.target}: {error}", of_target=is_of_target(error, place)) from error
+            size_bytes = found.size_bytes if type(found) is SizedIdentity else None
+            has_other_links = size_bytes is None and is_of_file(found)  # only a file's last name has a size
+            inode_survives = found != ABSENT and (self._trash_ms > 0 or has_other_links)
+            if inode_survives and may_be_reused_from_cache(batch, place, device):
+                return CachedIdentity(found, size_bytes)
             return found
 
         return look

@@ -20,7 +20,7 @@ from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file import removal, trash, walk
 from garbagetruck.cluster.handlers.file.fence import Fence, LockHeldError
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError, WrongStore
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted
 from garbagetruck.cluster.node.preflight import check_configuration
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from tests.integration.cleanup.calls import CLUSTER_ID, DELETED, call_of, clean, descriptors_in, file_handler
@@ -85,6 +85,29 @@ async def test_i18_buffered_writes_are_waited_for(root, request, monkeypatch, si
         with pytest.raises(NotYet) as waiting:
             await handler.observe(Doubted({"path": "staging/cover"}, quiet_ms))
     assert waiting.value.again_in_s > 30
+
+
+@pytest.mark.parametrize("side", ["client", "server", "local"])
+@pytest.mark.parametrize("period", ["", "7d"])
+async def test_i14_reusable_name_that_goes_to_the_trash_counts_as_cached(root, request, monkeypatch, side, period):
+    monkeypatch.setattr(nfs, "EXPORTS", root.parent / "etab")
+    if side == "client":
+        request.getfixturevalue("like_nfs")
+    elif side == "server":
+        (root.parent / "etab").write_text(f"{root.parent}\t10.0.0.0/24(rw,sync)\n")
+    (root / "gt0abcdefghijklm").mkdir()
+    paths = ("staging", "staging/cover", "missing", "gt0abcdefghijklm")
+    async with file_handler(root, trash=period, directories=True) as handler:
+        found = {path: await handler.observe({"path": path}) for path in paths}
+    cached = [path for path in paths if isinstance(found[path], CachedIdentity)]
+    assert cached == (["staging", "staging/cover"] if period and side != "local" else [])
+    assert found["staging/cover"].size_bytes == len("a picture")
+
+
+async def test_i14_name_of_a_file_with_another_link_counts_as_cached(root, like_nfs):
+    os.link(root / "staging/cover", root / "other")
+    async with file_handler(root) as handler:
+        assert isinstance(await handler.observe({"path": "staging/cover"}), CachedIdentity)
 
 
 def test_a_file_that_a_client_has_borrowed_is_opened_once_it_is_back(root, monkeypatch):
