@@ -250,7 +250,7 @@ def test_i14_the_result_of_a_retry_is_at_its_path(site, app, request, kind, hand
     result = f"{path}/result" if kind == "folder" else path
     app(RETRIED_JOB)
     app(f"""
-        truck = stack.enter_context(gt.connect_sync())
+        truck = stack.enter_context(gt.connect_sync(timeout=60))
         result = Path({result.replace(POINTS[disk], "/mnt/uploads")!r})
         acquire = lambda: truck.acquire({path!r}, holder="app", ttl=600, cleanup="{handler}:path={path}")
         lease = acquire()
@@ -308,7 +308,7 @@ def test_i18_a_released_folder_waits_only_for_later_changes(site, app):
             loop = "mkdir deep; while echo frame >> deep/video; do sleep 0.5; done"
             encoder = subprocess.Popen(["sh", "-c", loop], cwd=written.path, stdin=subprocess.DEVNULL)
             (finished / "video").write_text("frame")
-        truck = stack.enter_context(gt.connect_sync())
+        truck = stack.enter_context(gt.connect_sync(timeout=60))
         finished.path, written.path
     """)
     site.until_gone(finished)
