@@ -251,13 +251,20 @@ class Endpoints:
             self._reloaded_ns = now_ns
             if self._credentials.reload():
                 self._successors = {each.address: self.make(each.address) for each in self._endpoints}
+            for index, each in enumerate(self._endpoints):  # or a failover would use a certificate of long ago
+                if each.address in self._successors and each.is_connected():
+                    self._switch_to_successor(index)
+        self._switch_to_successor(position)
+        return self._endpoints[position]
+
+    def _switch_to_successor(self, position: int) -> None:
+        """Connect the channel with the new TLS files, if there is one, and use it as soon as that loses nothing."""
         old = self._endpoints[position]
         new = self._successors.get(old.address)
         if new is not None:
             new.channel.get_state(try_to_connect=True)
             if new.is_connected() or not old.is_connected():
                 self._endpoints[position] = self._successors.pop(old.address)
-        return self._endpoints[position]
 
     def retire(self, endpoint: Endpoint) -> bool:
         """Stop using a channel whose certificate was refused, if there is a newer one. Returns whether there is."""

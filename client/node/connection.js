@@ -57,6 +57,7 @@ const KINDS = {
 
 const noMember = ({ address }) => new GarbageTruckError("unavailable", `${address} no longer answers for this cluster`);
 const unknownAfter = (error) => new GarbageTruckError("outcome-unknown", `it may have been applied: ${error.message}`);
+const isReady = (client) => client?.getChannel().getConnectivityState(true) === grpc.connectivityState.READY;
 const same = (each) => each;
 const pathOf = (method) => `/garbagetruck.v1.${method.parent.name}/${method.name}`;
 
@@ -167,14 +168,18 @@ class Endpoint {
     this.use(this.#context);
   }
 
-  /** Connect with a health check, because gRPC does not say whether a failed call was sent. */
-  async connect(until, signal) {
-    const isReady = (client) => client?.getChannel().getConnectivityState(true) === grpc.connectivityState.READY;
-    if (!isReady(this.#client) && performance.now() - this.#connectingSince > CONNECT_MS_MAX) this.reset();
+  /** Connect the channel with the new TLS files, if there is one, and use it as soon as that loses nothing. */
+  switchToSuccessor() {
     if (this.#successor && (isReady(this.#successor) || !isReady(this.#client))) {
       this.#client?.close();
       [this.#client, this.#successor] = [this.#successor, undefined];
     }
+  }
+
+  /** Connect with a health check, because gRPC does not say whether a failed call was sent. */
+  async connect(until, signal) {
+    if (!isReady(this.#client) && performance.now() - this.#connectingSince > CONNECT_MS_MAX) this.reset();
+    this.switchToSuccessor();
     if (!isReady(this.#client)) {
       this.#connectingSince ??= performance.now();
       const { failure } = await this.send(HEALTH_CHECK, Buffer.alloc(0), new grpc.Metadata(), until, signal);
@@ -466,6 +471,8 @@ class Connection {
   }
 
   #reload() {
+    // Idle connections switch too, or a failover would use a certificate of long ago.
+    for (const each of this.#endpoints) if (each.isOutdated && each.isConnected) each.switchToSuccessor();
     const { context } = this.#credentials;
     this.#credentials.reload();
     if (this.#credentials.context === context) return;

@@ -150,6 +150,8 @@ class Expiry:
 
     name: str
     expires_wall_ms: int
+    lifetime_ms: int = 0
+    """How long the certificate is valid in all. 0 for a token, and from a node before version 0.7."""
 
 
 @dataclass(frozen=True, slots=True)

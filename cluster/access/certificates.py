@@ -13,10 +13,12 @@ from typing import NamedTuple
 
 from garbagetruck.base.files import replace_file
 from garbagetruck.base.reading import read_pem
-from garbagetruck.cluster.access.chains import Chain, chain_of, link_of, path_of, read_certificates
+from garbagetruck.cluster.access.chains import Chain, chain_of, issuers_among, link_of, path_of, read_certificates
+from garbagetruck.cluster.access.expiry import Validity
 from garbagetruck.cluster.access.grants import certificate_proofs
 
 CLIENTS_CACHED_MAX = 4_096
+ISSUERS_CACHED_MAX = 64
 HANDSHAKE_AGAIN_S = 60
 """How often a failed handshake is tried again. The machine may have been too busy."""
 OUT_OF_DATE = "has expired, or is not valid yet"
@@ -65,9 +67,11 @@ class ClientCertificate(NamedTuple):
 
     proofs: tuple[str, ...] = ()
     expires_ms: int = 0
-    """When it expires, or an authority above it."""
+    """The earliest expiry in the certificate's chain."""
     authority_missing: bool = False
     """No authority in force is known to vouch for it."""
+    validities: tuple[Validity, ...] = ()
+    """The validity of each certificate in its chain."""
 
 
 def load_certificates(tls: ApiTls) -> Certificates:
@@ -184,9 +188,16 @@ def valid_signers(pem: bytes | None, wall_ms: int) -> frozenset[str]:
     return frozenset(name for name, chain in signers(pem).items() if not chain.invalid_at(wall_ms))
 
 
-def expires_ms(pem: bytes) -> int:
-    """When the first of these certificates expires. Raises `ValueError`."""
-    return min(link_of(each).expires_ms for each in read_certificates(pem))
+def validities_of(pem: bytes) -> list[Validity]:
+    """The validity of each of these certificates. Raises `ValueError`."""
+    return [link_of(each).validity for each in read_certificates(pem)]
+
+
+@lru_cache(maxsize=ISSUERS_CACHED_MAX)
+def issuer_validity(chain: bytes, authorities: bytes) -> Validity | None:
+    """The validity of the longest-lasting CA that vouches for the chain; None if none does. Raises `ValueError`."""
+    issuers = issuers_among(read_certificates(chain), read_certificates(authorities))
+    return max((link_of(each).validity for each in issuers), default=None)
 
 
 @lru_cache(maxsize=CLIENTS_CACHED_MAX)
@@ -198,7 +209,9 @@ def read_client(chain: bytes, authorities: bytes | None) -> ClientCertificate:
     try:
         shown = read_certificates(chain)
         path = chain_of(shown, read_certificates(authorities))
-        found = ClientCertificate((), path.expires_ms, authority_missing=not path.links[-1].is_trusted)
+        found = ClientCertificate(
+            (), path.expires_ms, authority_missing=not path.links[-1].is_trusted, validities=path.validities
+        )
         names = shown[0].extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return found

@@ -7,6 +7,8 @@ other, and tries no second one if that has expired. Certificates off this path d
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from garbagetruck.cluster.access.expiry import Validity
+
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
@@ -20,6 +22,10 @@ class Link(NamedTuple):
     is_trusted: bool
     """It comes from the file of authorities."""
 
+    @property
+    def validity(self) -> Validity:
+        return Validity(self.expires_ms, self.expires_ms - self.begins_ms)
+
 
 class Chain(NamedTuple):
     """A certificate, and then each authority above it."""
@@ -29,6 +35,10 @@ class Chain(NamedTuple):
     @property
     def expires_ms(self) -> int:
         return min(each.expires_ms for each in self.links)
+
+    @property
+    def validities(self) -> tuple[Validity, ...]:
+        return tuple(each.validity for each in self.links)
 
     def invalid_at(self, wall_ms: int) -> Link | None:
         """The first link that has expired, or is not valid yet."""
@@ -60,6 +70,11 @@ def path_of(shown: list["Certificate"], trusted: list["Certificate"]) -> list["C
 def chain_of(shown: list["Certificate"], trusted: list["Certificate"]) -> Chain:
     """The names and dates along `path_of`."""
     return Chain(tuple(link_of(each, is_trusted=each in trusted) for each in path_of(shown, trusted)))
+
+
+def issuers_among(shown: list["Certificate"], trusted: list["Certificate"]) -> list["Certificate"]:
+    """The trusted certificates that have signed one of those that a peer shows, or are one of them."""
+    return [each for each in trusted if each in shown or any(_has_signed(each, one) for one in shown)]
 
 
 def link_of(certificate: "Certificate", *, is_trusted: bool = False) -> Link:

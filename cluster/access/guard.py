@@ -23,13 +23,15 @@ from garbagetruck.cluster.access.certificates import (
     ApiTls,
     Certificates,
     ClientCertificate,
-    expires_ms,
     follow_authorities,
+    issuer_validity,
     load_certificates,
     read_client,
     signers,
     valid_signers,
+    validities_of,
 )
+from garbagetruck.cluster.access.expiry import CallerExpiries, Urgency, Validity, most_urgent, weakest_link
 from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
@@ -42,7 +44,8 @@ LOG_INTERVAL_MS = 60_000
 LATE_RENEWALS_MS = 86_400_000
 """How long an expired proof still renews."""
 RECENT_MS = 3_600_000
-"""A caller's expiry is reported for this long after its last call, and so is the removal of an authority."""
+"""The removal of an authority is reported for this long."""
+PEER_AUTHORITY = "raft.tls_authority"
 ROWS_MAX = 200
 """The status has the latest refusals and the nearest expiries."""
 WARNINGS_MAX = 100
@@ -87,6 +90,13 @@ class AccessFacts:
     """The API's certificate, an authority above it, or every authority of clients has expired or is not valid yet."""
     authority_removed: bool = False
     """A client authority was removed recently."""
+    lifetimes: tuple[tuple[str, int], ...] = ()
+    """(name, lifetime_ms) for the certificates among `expiries`. Empty before version 0.7."""
+
+    def validities(self) -> list[tuple[str, Validity]]:
+        """Each of `expiries` with its lifetime."""
+        lifetimes = dict(self.lifetimes)
+        return [(name, Validity(expires_ms, lifetimes.get(name, 0))) for name, expires_ms in self.expiries]
 
 
 class Access:
@@ -129,8 +139,10 @@ class Access:
         self._warned: tuple[Grants | None, Sequence[str]] = (None, ())
         self._content: bytes | None = None
         self._grants_problem = self._tls_problem = ""
-        self._own_expiries: dict[str, int] = {}
-        self._caller_expiries: dict[str, tuple[int, int]] = {}
+        self._own_expiries: dict[str, Validity] = {}
+        self._caller_expiries = CallerExpiries()
+        self._logged_urgencies: dict[str, Urgency] = {}
+        self._reviewed_ms = 0
         self._refusals: dict[tuple[str, str], tuple[int, int]] = {}
         self._buckets: dict[str, tuple[float, int]] = {}
 
@@ -158,6 +170,7 @@ class Access:
         while self._path or self.tls or self._others or self.history.has_authorities:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await run_blocking(self.refresh)
+            self.review_expiries()
             if self._warned[0] is not self.grants and has_caught_up():
                 self._warn()
 
@@ -173,18 +186,55 @@ class Access:
         self.history.take_authorities(frozenset(signers(authorities)) - self._lapsed)
         self.history.forget_old_grants(self.wall_ms())
         self.history.save()
-        expiries = dict(self._own_expiries)
+        known = {name: each for name, each in self._own_expiries.items() if name in self._others}
+        self._own_expiries = known | self._peer_expiries() | self._api_expiries()
+
+    def _peer_expiries(self) -> dict[str, Validity]:
+        """The validity of the readable files for TLS between nodes. A replaced CA may stay in its file for a while."""
+        now_ms = self.wall_ms()
+        found: dict[str, Validity] = {}
+        contents: dict[str, bytes] = {}
         for name, path in self._others.items():
             with suppress(OSError, ValueError):  # the part that uses the file reports it
-                expiries[name] = expires_ms(read_pem(path))
-        if self.certificates is not None:
-            own, served_ms = self.certificates.served.links[0], self.certificates.served.expires_ms
-            expiries["the API's certificate"] = served_ms
-            expiries["an authority above the API's certificate"] = served_ms if served_ms < own.expires_ms else 0
-            expiries["the clients' authority"] = max(
-                (each.expires_ms for each in signers(authorities).values()), default=0
-            )
-        self._own_expiries = expiries
+                content = read_pem(path)
+                found[name] = weakest_link(validities_of(content), now_ms)
+                contents[name] = content
+        if authorities := contents.pop(PEER_AUTHORITY, None):
+            issuers = [issuer_validity(chain, authorities) for chain in contents.values()]
+            if in_use := [each for each in issuers if each is not None]:
+                found[PEER_AUTHORITY] = most_urgent(in_use, now_ms)
+        return found
+
+    def _api_expiries(self) -> dict[str, Validity]:
+        """The validity of the API's certificates in force."""
+        if self.certificates is None:
+            return {}
+        now_ms = self.wall_ms()
+        served = self.certificates.served.validities
+        found = {"the API's certificate": min(served)}
+        weakest = weakest_link(served, now_ms)
+        if weakest != served[0]:
+            found["an authority above the API's certificate"] = weakest
+        if chains := signers(self.certificates.client_authority).values():
+            found["the clients' authority"] = max(weakest_link(each.validities, now_ms) for each in chains)
+        return found
+
+    def _expiries(self) -> dict[str, Validity]:
+        return self._own_expiries | dict(self._caller_expiries.in_use(self.wall_ms())[:ROWS_MAX])
+
+    def review_expiries(self) -> None:
+        """Log each credential whose expiry has become more urgent, and forget unused ones. It acts once a minute."""
+        now_ms = self.wall_ms()
+        if 0 <= now_ms - self._reviewed_ms < LOG_INTERVAL_MS:
+            return
+        self._reviewed_ms = now_ms
+        self._caller_expiries.forget_unused(now_ms)
+        expiries = self._expiries()
+        urgencies = {name: each.urgency(now_ms) for name, each in expiries.items()}
+        for name, urgency in urgencies.items():
+            if urgency > self._logged_urgencies.get(name, Urgency.NONE):
+                _log.warning("credential_expires", credential=name, left_ms=expiries[name].expires_ms - now_ms)
+        self._logged_urgencies = urgencies
 
     def _take_grants(self, path: Path) -> str:
         try:
@@ -271,13 +321,16 @@ class Access:
 
     # -- Callers -------------------------------------------------------------------------------------------------------
 
-    def identify(self, credentials: Credentials) -> Caller:
-        """If a call has both a token and a certificate, the token decides."""
+    def identify(self, credentials: Credentials, *, is_use: bool = True) -> Caller:
+        """Find out who calls. If a call has both a token and a certificate, the token decides.
+
+        `is_use`: whether this shows that the caller still depends on these credentials.
+        """
         if known := self._lasting.get(credentials):
             return known
-        proofs, certificate_ms, authority_missing = self._certificate(credentials)
-        caller = self._identify(credentials, proofs, certificate_ms)
-        if authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
+        certificate = self._certificate(credentials)
+        caller = self._identify(credentials, certificate, is_use=is_use)
+        if certificate.authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
             # Its connection is older than the removal, and is its last.
             return caller._replace(certificate_expires_ms=AUTHORITY_MISSING)
         return caller
@@ -291,8 +344,10 @@ class Access:
         authorities = self.certificates.client_authority if self.certificates else None
         return read_client(credentials.certificate, authorities) if credentials.certificate else ClientCertificate()
 
-    def _identify(self, credentials: Credentials, proofs: tuple[str, ...], certificate_ms: int) -> Caller:
-        kind, by_proof = "certificate", self.grants.by_proof
+    def _identify(self, credentials: Credentials, certificate: ClientCertificate, *, is_use: bool) -> Caller:
+        kind = "certificate"
+        proofs = certificate.proofs
+        by_proof = self.grants.by_proof
         if credentials.token_proof:
             kind, proofs = "token", (credentials.token_proof,)
         found = [by_proof[each] for each in proofs if each in by_proof]
@@ -305,8 +360,23 @@ class Access:
         elif any(each.grant is not found[0].grant for each in found):
             problem = "the certificate's names belong to several grants; list them in one"
         else:
-            return self._proven(*found[0], certificate_ms, kind)
-        return Caller(NOBODY, problem, 0, certificate_ms)
+            if is_use:
+                proof = next(each for each in proofs if each in by_proof)
+                self._note_use(*found[0], proof, certificate, kind)
+            return self._proven(*found[0], certificate.expires_ms, kind)
+        return Caller(NOBODY, problem, 0, certificate.expires_ms)
+
+    def _note_use(self, grant: Grant, proof_ms: int, proof: str, certificate: ClientCertificate, kind: str) -> None:
+        chain = certificate.validities
+        if proof_ms:
+            chain += (Validity(proof_ms),)
+        if not chain:
+            return
+        now_ms = self.wall_ms()
+        weakest = weakest_link(chain, now_ms)
+        if weakest in certificate.validities:
+            kind = "certificate"
+        self._caller_expiries.note_call(f'a {kind} of grant "{grant.name}"', proof, weakest, now_ms)
 
     def _proven(self, grant: Grant, proof_ms: int, certificate_ms: int, kind: str) -> Caller:
         ends_ms = min(proof_ms or certificate_ms, certificate_ms or proof_ms)
@@ -314,9 +384,6 @@ class Access:
             return Caller(grant)
         kind = kind if ends_ms == proof_ms else "certificate"
         now_ms, name = self.wall_ms(), f'a {kind} of grant "{grant.name}"'
-        nearest_ms, seen_ms = self._caller_expiries.get(name, (0, 0))
-        if ends_ms <= nearest_ms or now_ms - seen_ms > RECENT_MS:
-            self._caller_expiries[name] = (ends_ms, now_ms)
         problem = f"{name} has expired; replace it" if now_ms >= ends_ms else ""
         return Caller(grant if now_ms < ends_ms + LATE_RENEWALS_MS else NOBODY, problem, ends_ms, certificate_ms)
 
@@ -341,17 +408,17 @@ class Access:
         if not (self.looks_at_callers or self._path or self._others):
             return None
         since_ms = self.wall_ms() - RECENT_MS
-        recent = sorted((ends, name) for name, (ends, seen_ms) in self._caller_expiries.items() if seen_ms >= since_ms)
-        expiries = self._own_expiries | {name: ends_ms for ends_ms, name in recent[:ROWS_MAX]}
+        expiries = self._expiries()
         return AccessFacts(
             self.mode.value,
             self.grants.digest,
             self._grants_problem,
             tuple((*key, *counted) for key, counted in self._refusals.items())[-ROWS_MAX:],
-            tuple((name, ends_ms) for name, ends_ms in expiries.items() if ends_ms),
+            tuple((name, each.expires_ms) for name, each in expiries.items()),
             self._tls_problem,
             certificate_invalid=not self.certificate_valid,
             authority_removed=self._authority_removed_ms > max(0, since_ms),
+            lifetimes=tuple((name, each.lifetime_ms) for name, each in expiries.items() if each.lifetime_ms > 0),
         )
 
 

@@ -36,7 +36,7 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
         while True:
             await call.read_in_turn(STALE, "watches")
             if rights.checked:
-                rights.identify()
+                rights.identify(is_use=False)  # a watch keeps its connection when its client gets a new certificate
                 rights.need_method(request)
             try:
                 events = feed.read(cursor, wanted, (asked, rights.sight))

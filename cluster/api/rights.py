@@ -80,9 +80,9 @@ class Rights:
         self._namespace = DEFAULT_NAMESPACE
         self.identify()
 
-    def identify(self) -> None:
+    def identify(self, *, is_use: bool = True) -> None:
         """Look the caller up in the grants of this moment. A stream does so for each message."""
-        self.caller: Caller = self._access.identify(self._credentials)
+        self.caller: Caller = self._access.identify(self._credentials, is_use=is_use)
         self.grant = self.caller.grant if self.checked else EVERYTHING
         self.sight = self.grant if self.enforced else EVERYTHING
         """The grant that filters answers."""

@@ -11,6 +11,7 @@ from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.gateway import ReadView
@@ -63,7 +64,7 @@ def cluster_status(
     add_notices(status.cleanup, view, heard.get(where.leader_id), report, call.rights.sight)
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
-    warnings.extend(notices.expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
+    warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
     warnings.extend(handler_warnings(heard.values()))
     warnings.extend(_reuse_warnings(view.machine))
     warnings.extend(report.second_names())
@@ -168,8 +169,8 @@ def access_message(facts: AccessFacts) -> access_pb2.AccessStatus:
     )
     for grant, method, count, last_wall_ms in facts.refusals:
         message.refusals.add(grant=grant, method=method, count=count, last_wall_ms=last_wall_ms)
-    for name, expires_wall_ms in facts.expiries:
-        message.expiries.add(name=name, expires_wall_ms=expires_wall_ms)
+    for name, validity in facts.validities():
+        message.expiries.add(name=name, expires_wall_ms=validity.expires_ms, lifetime_ms=validity.lifetime_ms)
     return message
 
 

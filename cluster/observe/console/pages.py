@@ -12,6 +12,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import EndedBy, Wait, ended_by
+from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import ended
@@ -25,6 +26,7 @@ OVERDUE_MS_MIN = 60_000
 LATELY_MS = HOUR_MS
 """How far back the first page looks for a grant that sees a part. The storage reads all rows to find that part."""
 WITHIN_DEFAULT = "7d"
+EXPIRY_LEVELS = {Urgency.NONE: "", Urgency.SOON: "warn", Urgency.NOW: "warn", Urgency.CRITICAL: "bad"}
 
 BRAKED = "The silent holders' things are safe for now. Repair their network, or release the brake if they are gone."
 NOTICES = {
@@ -386,6 +388,12 @@ def is_sample(holder: Any) -> bool:
     return bool(holder.leases > HOLDER_SAMPLE_MAX)
 
 
+def _expiry_level(expiry: Any) -> str:
+    """The colour of a credential's badge."""
+    now_ms = int(time.time() * 1_000)
+    return EXPIRY_LEVELS[Validity(expiry.expires_wall_ms, expiry.lifetime_ms).urgency(now_ms)]
+
+
 async def cluster(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     members = (await visit.call("ClusterService.ListMembers")).members
@@ -393,7 +401,9 @@ async def cluster(visit: Visit) -> Context:
     if visit.may("operate"):
         copies, why_not = await _ask(visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
     expiries = sorted(
-        (each.expires_wall_ms, node.id, each.name) for node in status.nodes for each in node.access.expiries
+        (each.expires_wall_ms, node.id, each.name, _expiry_level(each))
+        for node in status.nodes
+        for each in node.access.expiries
     )
     by_id = {each.id: each for each in members}
     held_back = [each.level for each in cleanup_problems(status.cleanup) if each.kind != "finds_nothing"]

@@ -280,19 +280,23 @@ class Expiry(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     EXPIRES_WALL_MS_FIELD_NUMBER: _builtins.int
+    LIFETIME_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The certificate or token, for people."""
     expires_wall_ms: _builtins.int
     """Its expiry, in milliseconds since 1970."""
+    lifetime_ms: _builtins.int
+    """How long the certificate is valid in all, in milliseconds. 0 for a token, and from a node before version 0.7."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         expires_wall_ms: _builtins.int = ...,
+        lifetime_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_wall_ms", b"expires_wall_ms", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_wall_ms", b"expires_wall_ms", "lifetime_ms", b"lifetime_ms", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

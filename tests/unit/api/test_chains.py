@@ -20,7 +20,7 @@ from tests.unit.api.callers import Caller, file, grant
 from tests.unit.api.stand import closed, stand
 
 HOUR_MS = 3_600_000
-HOURS = {"": (-2, 9_000), "expired": (-2, -1), "future": (1, 9_000), "brief": (-2, 1)}
+HOURS = {"": (-2, 9_000), "expired": (-2, -1), "future": (1, 9_000), "brief": (-20, 1)}
 ISSUERS = {"leaf": "middle", "middle": "root"}
 GRANTS = grant("worker", "client", proofs=["dns:localhost"], cleanups=["*"]) + grant("ann", "admin", cleanups=["*"])
 TAKES_THE_FIRST_TWIN = pytest.mark.skipif(
