@@ -58,7 +58,6 @@ KEEPS_REACH_MS_MIN = 2 * DAY_MS
 FREE_SHARE_MIN = 0.1
 PURGED_INODES_SHARE_MIN = 0.025
 """Half of the inodes that a floor keeps free."""
-EXPIRY_NOTICE_MS, EXPIRY_URGENT_MS, EXPIRY_CRITICAL_MS = 30 * DAY_MS, 7 * DAY_MS, DAY_MS
 BACKLOG_MS_MAX, OVERDUE_MS_MAX = 5 * MINUTE_MS, HOUR_MS
 """How long a thing may be due: if it only waits for its turn, and if something holds it back."""
 SILENT_MS_MAX = 5 * MINUTE_MS
@@ -86,7 +85,7 @@ class Severity(StrEnum):
 
 
 class Critical(str):
-    """A warning whose severity is critical. Only this module makes one."""
+    """A warning whose severity is critical."""
 
     __slots__ = ()
 
@@ -259,20 +258,6 @@ def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> dic
     told = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
     advice = "cleanup resume --all-namespaces"
     return {Critical(f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `{advice}`"): advice}
-
-
-def expiry_warnings(heard: Iterable[NodeStatus], now_ms: int) -> Iterator[str]:
-    nodes: dict[tuple[int, str], list[str]] = {}
-    for status in heard:
-        for name, expires_ms in status.access.expiries if status.access is not None else ():
-            if expires_ms - now_ms <= EXPIRY_NOTICE_MS:
-                nodes.setdefault((expires_ms - now_ms, name), []).append(status.node_id)
-    for (left_ms, name), ids in sorted(nodes.items()):
-        when = f"expires in {format_remaining(left_ms)}" if left_ms > 0 else "has expired"
-        text = (
-            f"{name} {when} ({', '.join(sorted(ids))}); replace it {'now' if left_ms <= EXPIRY_URGENT_MS else 'soon'}"
-        )
-        yield Critical(text) if left_ms < EXPIRY_CRITICAL_MS else text
 
 
 def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:

@@ -352,6 +352,14 @@ def _of_access(access: AccessFacts | None) -> Iterable[Metric]:
     for name, expires_ms in earliest.items():
         expiries.add_metric((name,), expires_ms / MS_PER_S)
     yield expiries
+    lifetimes = GaugeMetricFamily(
+        "garbagetruck_credential_lifetime_seconds",
+        "How long each of those certificates is valid in all, by name. Tokens have none.",
+        labels=("name",),
+    )
+    for name, lifetime_ms in access.lifetimes if access else ():
+        lifetimes.add_metric((name,), lifetime_ms / MS_PER_S)
+    yield lifetimes
 
 
 def _of_archive(archive: ArchiveFacts) -> Iterable[Metric]:

@@ -444,20 +444,32 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the files of its API certificate"
           description: "`garbagetruck status` names the error. Mend it before the node restarts."
+      # A certificate must also be in the last quarter, sixth or tenth of its lifetime, as in cluster/access/expiry.py.
+      # Tokens, and nodes before version 0.7, report no lifetime, so only the days count for them.
       - alert: GarbageTruckCredentialExpiresIn30Days
-        expr: (garbagetruck_credential_expiry_timestamp_seconds - time()) < 30 * 86400 >= 7 * 86400
+        expr: >-
+          garbagetruck_credential_expiry_timestamp_seconds - time() < 30 * 86400
+          unless garbagetruck_credential_expiry_timestamp_seconds - time() >= garbagetruck_credential_lifetime_seconds / 4
+          unless (
+            garbagetruck_credential_expiry_timestamp_seconds - time() < 7 * 86400
+            unless garbagetruck_credential_expiry_timestamp_seconds - time() >= garbagetruck_credential_lifetime_seconds / 6
+          )
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.name }} expires in {{ $value | humanizeDuration }}"
           description: "Replace it; no restart is needed (docs/operations/security.md)."
       - alert: GarbageTruckCredentialExpiresIn7Days
-        expr: (garbagetruck_credential_expiry_timestamp_seconds - time()) < 7 * 86400
+        expr: >-
+          garbagetruck_credential_expiry_timestamp_seconds - time() < 7 * 86400
+          unless garbagetruck_credential_expiry_timestamp_seconds - time() >= garbagetruck_credential_lifetime_seconds / 6
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.name }} expires within a week, or has expired"
           description: "Replace it now; no restart is needed (docs/operations/security.md)."
       - alert: GarbageTruckCredentialExpiresIn1Day
-        expr: (garbagetruck_credential_expiry_timestamp_seconds - time()) < 86400
+        expr: >-
+          garbagetruck_credential_expiry_timestamp_seconds - time() < 86400
+          unless garbagetruck_credential_expiry_timestamp_seconds - time() >= garbagetruck_credential_lifetime_seconds / 10
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.name }} expires within a day, or has expired"

@@ -77,6 +77,12 @@ def of_n0(name, values):
     return {f'garbagetruck_{name}{{job="prod",instance="n0"}}': values}
 
 
+def certificate(left_h, lifetime_h):
+    """The time that it has left stays the same."""
+    expiry = of_n0("credential_expiry_timestamp_seconds", f"{left_h * 3_600}+60x60")
+    return expiry | of_n0("credential_lifetime_seconds", f"{lifetime_h * 3_600}+0x60")
+
+
 def carts(leader="n0", **values):
     labels = f'{{job="prod",instance="{leader}",handler="carts"}}'
     return {f"garbagetruck_handler_{name}{labels}": each for name, each in values.items()}
@@ -186,6 +192,13 @@ def calls(code, values="0+50x60", *, reason="", method="Acquire", kind="unary"):
             {"garbagetruck_credential_expiry_timestamp_seconds": "60+0x60"},
             ["CredentialExpiresIn7Days", "CredentialExpiresIn1Day"],
         ),
+        (certificate(0.3, 1), []),
+        (certificate(7, 24), []),
+        (certificate(29 * 24, 90 * 24), []),
+        (certificate(5, 24), ["CredentialExpiresIn30Days"]),
+        (certificate(3, 24), ["CredentialExpiresIn7Days"]),
+        (certificate(2, 24), ["CredentialExpiresIn7Days", "CredentialExpiresIn1Day"]),
+        (certificate(8 * 24, 365 * 24), ["CredentialExpiresIn30Days"]),
         (inodes(9), ["StoreAlmostFull"]),
         (inodes(4, floor=5, trash_entries=7), []),
         (inodes(2, floor=5, trash_entries=7), ["StoreAlmostFull"]),
