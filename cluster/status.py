@@ -60,6 +60,18 @@ class HandlerFacts:
     absent_host_count: int = 0
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestartFacts:
+    """What a node would find at its next start."""
+
+    problem: str = ""
+    """Why it could not start, rejoin or serve clients, with the remedy. Empty if it knows no reason."""
+    chains: tuple[bytes, ...] = ()
+    """The certificates that it would show to its peers, in PEM form."""
+    authorities: bytes = b""
+    """The CAs that it would trust for its peers, in PEM form."""
+
+
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
     """What a node reports about itself at one moment."""
@@ -121,6 +133,8 @@ class NodeStatus:
     """(handler, `WarningReason`) for each of `disabled_handlers`. Empty before version 0.7, like the next."""
     handlers_reason: str = ""
     """The `WarningReason` of `handlers_problem`."""
+    restart: RestartFacts | None = None
+    """None unless the node was asked to check itself, and before version 0.7."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

@@ -149,15 +149,22 @@ def is_for_servers_now(chain: bytes) -> bool:
 
 
 def follow_authorities(authorities: bytes, copy: Path) -> None:
-    """Raise `OSError` unless one of the authorities in `copy` stays; then update the copy.
+    """Update the copy of the clients' authorities. Raises `OSError` as `check_authority_stays` does."""
+    with suppress(OSError):
+        if copy.read_bytes() == authorities:
+            return
+    check_authority_stays(authorities, copy)
+    with suppress(OSError):  # a full disk stops no rotation; the next call tries again
+        replace_file(copy, authorities)
+
+
+def check_authority_stays(authorities: bytes, copy: Path) -> None:
+    """Raise `OSError` unless one of the authorities in `copy` stays.
 
     A client that fails its handshake leaves no sign of life, so a wrong file would have its resources deleted (I12).
     """
     try:
-        before = copy.read_bytes()
-        if before == authorities:
-            return
-        continues = bool(signers(before).keys() & signers(authorities).keys())
+        continues = bool(signers(copy.read_bytes()).keys() & signers(authorities).keys())
     except (OSError, ValueError):
         continues = True
     if not continues:
@@ -165,8 +172,6 @@ def follow_authorities(authorities: bytes, copy: Path) -> None:
             "api_tls.client_authority: it has none of the authorities that clients have used, so they could not renew;"
             f" keep the old one beside the new one, or delete {copy} to lock them out"
         )
-    with suppress(OSError):  # a full disk stops no rotation; the next call tries again
-        replace_file(copy, authorities)
 
 
 @lru_cache(maxsize=4)
@@ -186,6 +191,13 @@ def signers(pem: bytes | None) -> Mapping[str, Chain]:
 def valid_signers(pem: bytes | None, wall_ms: int) -> frozenset[str]:
     """Those of `signers` whose clients can connect at that time."""
     return frozenset(name for name, chain in signers(pem).items() if not chain.invalid_at(wall_ms))
+
+
+def without_keys(pem: bytes) -> bytes:
+    """Only the certificates of a file, which may also hold a private key. Raises `ValueError`."""
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    return b"".join(each.public_bytes(Encoding.PEM) for each in read_certificates(pem))
 
 
 def validities_of(pem: bytes) -> list[Validity]:

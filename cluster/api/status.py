@@ -12,6 +12,7 @@ from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
+from garbagetruck.cluster.api.restarts import restart_warnings
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import message_of
 from garbagetruck.cluster.gateway import ReadView
@@ -65,6 +66,9 @@ def cluster_status(
     status.cleanup.unknown_handlers.extend(unknown_handlers(heard.values()))
     add_removed(status.cleanup, (each for each in view.machine.removed() if call.rights.sees(each.namespace)))
     warnings.extend(expiry_warnings(heard.values(), call.node.access.wall_ms()))  # the cluster stays healthy
+    restarts = list(restart_warnings(heard, call.node.access.wall_ms()))
+    warnings.extend(restarts)
+    _forbid_stopping(status.quorum, restarts, with_cause=call.rights.sees(""))
     warnings.extend(handler_warnings(heard.values()))
     warnings.extend(_reuse_warnings(view.machine))
     warnings.extend(report.second_names())
@@ -77,6 +81,14 @@ def cluster_status(
     if not call.rights.sees(""):
         _hide_others(status, call.rights.sight)
     return status
+
+
+def _forbid_stopping(quorum: cluster_pb2.Quorum, restarts: Sequence[WarningDetail], *, with_cause: bool) -> None:
+    """No node may stop while one could not come back. A missing majority is the more urgent reason, and stays."""
+    if restarts and quorum.safe_to_stop:
+        hidden = f'{restarts[0].node_id} could not come back from a restart; only a grant on "*" can see why'
+        quorum.safe_to_stop = False
+        quorum.unsafe_because = restarts[0].warning if with_cause else hidden
 
 
 def _add_warnings(status: cluster_pb2.ClusterStatus, warnings: Sequence[AnyWarning]) -> None:

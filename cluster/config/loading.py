@@ -35,6 +35,8 @@ VARIABLE_PREFIX = "GARBAGETRUCK_"
 CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
 """Prefixes of clients' variables that resemble settings."""
 UNKNOWN_KEYS_SHOWN_MAX = 20
+SET_THE_VARIABLE = "set it, or name another"
+"""The remedy for a secret whose environment variable is missing, and for nothing else."""
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
@@ -303,7 +305,7 @@ def _resolve(key: str, value: object, environment: Mapping[str, str], at: str) -
             return _secret_of_file(Path(path), at)
         case {"env": str(variable), **rest} if rest in ({}, {"file": ""}):
             if variable not in environment:
-                raise InvalidValueError(f"the variable {variable} is not set", "set it, or name another", at=at)
+                raise InvalidValueError(f"the variable {variable} is not set", SET_THE_VARIABLE, at=at)
             return Secret(environment[variable])
         case Mapping():
             return {name: _resolve(str(name), each, environment, f"{at}.{name}") for name, each in value.items()}

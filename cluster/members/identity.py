@@ -118,7 +118,7 @@ class DataFolder:
                 return self._bootstrap(cluster_id, node_id, bootstrap_disk_id)
             if vacant and join_disk_id is not None:
                 return self._make(cluster_id, node_id, join_disk_id, joined=True, incarnation=join_incarnation)
-            return self._find(cluster_id, node_id, join_incarnation)
+            return self.find(cluster_id, node_id, join_incarnation)
         except BaseException:
             self.unlock()
             raise
@@ -176,7 +176,14 @@ class DataFolder:
         self._write(replace(identity, has_journal=True, removed=True))
 
     def note_reach(self, *, loopback_only: bool) -> None:
-        """Remember that other machines could reach the API. Raises `IdentityError` if they no longer could.
+        """Remember that other machines could reach the API. Raises `IdentityError` if they no longer could."""
+        self.check_reach(loopback_only=loopback_only)
+        mark = self.path / _OPEN_API
+        if not loopback_only and not mark.exists():
+            self._replace(mark, "")
+
+    def check_reach(self, *, loopback_only: bool) -> None:
+        """Raise `IdentityError` if other machines could reach the API before, and no longer could.
 
         Such a node would be ready, so a rollout would close all nodes, and every remote holder's lease would run out.
         """
@@ -187,8 +194,6 @@ class DataFolder:
                 " out, and their resources would be deleted. Set api_tls.listen or node.api as before; after a `helm"
                 f" rollback`, go to a later revision. If no holder needs this node from outside, delete {mark}"
             )
-        if not loopback_only and not mark.exists():
-            self._replace(mark, "")
 
     def unlock(self) -> None:
         """Let another process have the folder. Idempotent."""
@@ -260,7 +265,8 @@ class DataFolder:
         self._write(identity)
         return identity
 
-    def _find(self, cluster_id: str, node_id: str, join_incarnation: int) -> NodeIdentity:
+    def find(self, cluster_id: str, node_id: str, join_incarnation: int) -> NodeIdentity:
+        """Read the identity without the lock. Raises `IdentityError` unless that node could serve this folder."""
         found = self._read()
         if found.cluster_id != cluster_id:
             raise IdentityError(

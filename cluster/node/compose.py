@@ -69,6 +69,8 @@ if TYPE_CHECKING:
 FORWARDS_OUTSTANDING_MAX = 4_096
 """Requests in flight between two nodes. More are refused with `Overloaded`."""
 FORWARD_BYTES_MAX = 2 * 1024 * 1024
+LAST_AUTHORITY = "client-authority.pem"
+"""The file in the data folder that has a copy of the clients' CAs in force."""
 HISTORY_BACKLOG_SHARE = 1 / 8
 """The history's backlog may take this share of `storage.archive_backlog_bytes_max`."""
 
@@ -478,7 +480,7 @@ def _access(settings: NodeSettings, world: World) -> Access:
         grants=settings.access.grants,
         tls=api_tls(settings),
         other_certificates={key: path for key, path in others.items() if path is not None},
-        last_authority=settings.node.data_dir / "client-authority.pem",
+        last_authority=settings.node.data_dir / LAST_AUTHORITY,
         history=settings.node.data_dir / "access-history.json",
         wall_ms=world.clocks.wall_ms,
     )

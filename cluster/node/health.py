@@ -5,7 +5,7 @@ Apart from the checks, everything here only reads the node's state, from memory.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
@@ -25,7 +25,7 @@ from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.cluster.replication.applier import Applier, ApplyListener
 from garbagetruck.cluster.replication.leadership import Leadership, LeadershipObserver
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh
-from garbagetruck.cluster.status import REACH, NodeStatus
+from garbagetruck.cluster.status import REACH, NodeStatus, RestartFacts
 
 HANDLERS_MAX = 100
 """A status that is sent lists at most this many handlers of each kind."""
@@ -97,6 +97,8 @@ class NodeStatusBoard(PeerStatus):
     peers: PeerMesh
     log: Replica
     routine_failures: tuple[tuple[str, str], ...] = field(default=(), init=False)
+    check_restart: Callable[[float], Awaitable[RestartFacts | None]] | None = field(default=None, init=False)
+    """`RestartCheck.facts`, in a node that has a process and files of its own."""
     _synced: int = field(default=0, init=False)
 
     @override
@@ -118,6 +120,14 @@ class NodeStatusBoard(PeerStatus):
         return await self.checked(self.own(), nodes, check_s) if check_s else self.own()
 
     async def checked(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
+        """Add to the status what fails now, and what would fail at a restart."""
+        vitals = self._check_vitals(status, nodes, check_s)
+        if self.check_restart is None:
+            return await vitals
+        status, restart = await asyncio.gather(vitals, self.check_restart(min(check_s, CHECK_S_MAX)))
+        return replace(status, restart=restart)
+
+    async def _check_vitals(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
         """Sync a new record, and exchange a large message at both ports with each of `nodes`. Add what fails."""
         now_s, peers = asyncio.get_running_loop().time, sorted({*nodes} - {self.node_id})
         number = int(now_s() / CHECK_STEP_S) + 1
@@ -147,7 +157,7 @@ class NodeStatusBoard(PeerStatus):
         while True:
             synced = self._synced
             await asyncio.sleep(ROUTINE_CHECK_S)
-            status = await self.checked(self.status(), self.peers.connected | self.log.status.connected)
+            status = await self._check_vitals(self.status(), self.peers.connected | self.log.status.connected)
             self.routine_failures = status.failures
             health.stuck_checks = health.stuck_checks + 1 if self._synced == synced else 0
 

@@ -27,7 +27,6 @@ import structlog
 
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled
 from garbagetruck.cluster.cleanup.adapters import problem_of
-from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.config.loading import LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import CopyServed, EntryNotApplied, EntryTooNew, StateDiverged
@@ -39,6 +38,7 @@ from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.node.memory import fit_log_into
 from garbagetruck.cluster.node.preflight import check_authorities
 from garbagetruck.cluster.node.real_world import real_world
+from garbagetruck.cluster.node.restart_check import RestartCheck
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.node.systemd import Notifier
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks, Threads, raise_descriptor_limit
@@ -177,7 +177,7 @@ async def _run(
         for difference in node.core.directory.differences():
             _log.warning("settings", warning=difference)
         try:
-            removed = await _start_and_serve(node, folder, Notifier(environ), handler_reloader(node, loaded))
+            removed = await _start_and_serve(node, folder, Notifier(environ), loaded)
         except BaseException:
             await node.stop()
             raise
@@ -219,8 +219,9 @@ def _conflicts_refused() -> Iterator[None]:
         raise IdentityError(str(error)) from error
 
 
-async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier, reloader: HandlerReloader) -> bool:
+async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notifier, loaded: LoadedSettings) -> bool:
     """Returns whether the node was removed."""
+    reloader = handler_reloader(node, loaded)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _on_signal, number, stop)
@@ -230,6 +231,9 @@ async def _start_and_serve(node: ServerNode, folder: DataFolder, notifier: Notif
         folder.note_journal(node.identity)
     node.tasks.start(notifier.ping_watchdog(), "watchdog")
     node.tasks.start(reloader.run(), "handler-files")
+    restart_check = RestartCheck(loaded, node)
+    node.tasks.start(restart_check.run(), "restart-check")
+    node.board.check_restart = restart_check.facts
     return await node.serve(
         stop,
         on_ready=_freeze_heap,

@@ -75,8 +75,8 @@ def check_start(path: Path, environ: Mapping[str, str]) -> list[str]:
 
 def _check_files(settings: NodeSettings) -> Iterator[Problem]:
     """Check the certificates, the grants and the storage's password of valid settings. Blocks."""
-    yield from _check_certificate(settings)
-    yield from _check_api_certificate(settings)
+    yield from check_peer_certificate(settings)
+    yield from check_api_certificate(settings)
     yield from check_authorities(settings.raft.tls_authority, settings.api_tls.client_authority)
     yield from check_grants(settings.access.grants)
     if settings.storage.kind == "postgres":
@@ -114,7 +114,8 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
         yield warning + (moved if warning.endswith(UNMATCHED) else "")
 
 
-def _check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
+def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
+    """Check that clients could connect with the files of `[api_tls]`."""
     try:
         now_ms = SYSTEM_CLOCKS.wall_ns() // NS_PER_MS
         if (tls := api_tls(settings)) and (why := load_certificates(tls).why_invalid(tls, now_ms)):
@@ -185,7 +186,8 @@ async def _answers(address: Address) -> bool:
     return True
 
 
-def _check_certificate(settings: NodeSettings) -> Iterator[Problem]:
+def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
+    """Check that a peer with the same CAs would accept this node's certificate."""
     files = raft_settings(settings).tls
     if files is None:
         return

@@ -24,6 +24,8 @@ class WarningReason(StrEnum):
     GRANTS_NOT_TAKEN = "grants_not_taken"
     TLS_NOT_TAKEN = "tls_not_taken"
     ROOT_REUSED = "root_reused"
+    CANNOT_RESTART = "cannot_restart"
+    """The node runs, but with its present files it could not start again, rejoin or serve clients."""
     OTHER = "other"
 
 

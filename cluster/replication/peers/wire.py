@@ -21,7 +21,7 @@ from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
 from garbagetruck.cluster.machine.model import StoreRecord
 from garbagetruck.cluster.raft.wire import Alive, Hello, Refused, WireFormat
-from garbagetruck.cluster.status import NodeRole, NodeStatus
+from garbagetruck.cluster.status import NodeRole, NodeStatus, RestartFacts
 
 # -- Requests and responses --------------------------------------------------------------------------------------------
 
@@ -209,6 +209,7 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     failures: tuple[tuple[str, str], ...] = ()
     disabled_reasons: tuple[tuple[str, str], ...] = ()
     handlers_reason: str = ""
+    restart: RestartFacts | None = None
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

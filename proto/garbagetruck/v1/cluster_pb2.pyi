@@ -781,7 +781,7 @@ class Quorum(_message.Message):
     failures_tolerated: _builtins.int
     """How many of those may fail now, and still leave a majority."""
     safe_to_stop: _builtins.bool
-    """Any one node may be stopped now: a failure is tolerated, and no member joins or leaves."""
+    """Any one node may be stopped now: a failure is tolerated, no member joins or leaves, and each could restart."""
     unsafe_because: _builtins.str
     """Why not, for people. Empty with `safe_to_stop`."""
     def __init__(
@@ -948,7 +948,8 @@ class WarningDetail(_message.Message):
     """The node that has the problem. Empty for the reasons "root_reused" and "other"."""
     reason: _builtins.str
     """"node_unreachable", "handler_disabled", "root_not_writable", "root_not_marked", "root_locked", "store_changed",
-    "handlers_not_taken", "handler_in_use", "grants_not_taken", "tls_not_taken", "root_reused" or "other". See
+    "handlers_not_taken", "handler_in_use", "grants_not_taken", "tls_not_taken", "root_reused",
+    "cannot_restart" or "other". See
     docs/reference/json.md. A later version may give a reason of its own to a warning that has "other" today.
     """
     warning: _builtins.str
