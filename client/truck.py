@@ -163,7 +163,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         return await inspect_targets(self._caller, cleanups, timeout, names_only=names_only)
 
     async def status(self, *, timeout: float | None = None) -> ClusterStatus:
-        """The cluster at a glance, as the asked node sees it, also when there is no leader."""
+        """The cluster at a glance, as the asked member sees it, also when there is no leader."""
         answer = await self._caller.read(lambda stubs: stubs.cluster.GetStatus, timeout, cluster_pb2.GetStatusRequest)
         return cluster_status(answer.message)
 

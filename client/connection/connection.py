@@ -6,6 +6,7 @@
 - A mutation that may have been applied is never reported as not applied.
 - An answer carries the time at which its own attempt was sent, because a lease counts from then (I1).
 - Once an incarnation of the cluster has answered, nodes of earlier incarnations count as unavailable.
+- An empty node's answer to a read counts only if no other node answers.
 - It does not know what the messages mean.
 """
 
@@ -170,6 +171,12 @@ def incarnation_of_answer(message: object) -> Incarnation:
     """Read the incarnation from a response's header."""
     header = getattr(message, "header", None)
     return UNKNOWN_INCARNATION if header is None else Incarnation(header.cluster_id, header.incarnation)
+
+
+def is_from_empty_node(message: object) -> bool:
+    """Whether the answering node has no state of a cluster yet, like one that waits to join."""
+    header: ResponseHeader | None = getattr(message, "header", None)
+    return header is not None and bool(header.node_id) and not header.cluster_id
 
 
 def incarnation_of_refusal(error: GarbageTruckError) -> Incarnation:
@@ -487,10 +494,13 @@ class Connection:
             if self.observer.outage:
                 outage = Unavailable(f"{self.observer.outage}; nothing was applied")
                 raise final_error(outage, unknown=mutates and uncertain_ns is not None)
+            deadline = asyncio.get_running_loop().time() + timeout_s
             with _errors_without_channels():
                 attempts: Attempts[ResponseT]
                 async with Attempts(uncertain_ns) as attempts:
                     reply = await self._retry(select, request, attempts, timeout_s, mutates=mutates, renews=renews)
+                if not mutates and self._may_have_better_answer(reply.message):
+                    reply = await self._reply_of_member(select, request, deadline) or reply
             if mutates:  # a node without a leader still answers some reads
                 self.outage.note_answer()
             return reply
@@ -555,6 +565,39 @@ class Connection:
         self.outage.note_timeout(last, timeout_s, deadline, renews=renews)
         raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
+    def _may_have_better_answer(self, response: object) -> bool:
+        return is_from_empty_node(response) and len(self._endpoints) > 1
+
+    def _waits_to_join(self, response: Any) -> bool:
+        """Whether a watch should begin elsewhere. From version 0.7 on, an empty node refuses it by itself."""
+        return self._may_have_better_answer(response) and not response.header.leader_id
+
+    async def _reply_of_member(
+        self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
+    ) -> Reply[ResponseT] | None:
+        """Send a read to each node once, and return the first answer of one that is not empty. Raises a refusal."""
+        loop = asyncio.get_running_loop()
+        timeout_s = deadline - loop.time()
+        for endpoint in self._endpoints.in_turn():
+            remaining_s = deadline - loop.time()
+            if remaining_s < LAST_ATTEMPT_S_MIN:
+                break
+            sent_ns = self.world.boottime_ns()
+            within_s = attempt_s(timeout_s, remaining_s, len(self._endpoints))
+            try:
+                message = await self._attempt(endpoint, select, request, within_s)
+            except grpc.aio.AioRpcError as failure:
+                error = error_of_call(failure)
+                if not is_repeatable(failure):
+                    raise self._explained(error) from failure
+                self._endpoints.failed(endpoint, silent=isinstance(error, DeadlineExceeded))
+                continue
+            is_superseded = self._error_if_superseded(endpoint, incarnation_of_answer(message)) is not None
+            if not is_superseded and not is_from_empty_node(message):
+                return Reply(message, sent_ns, sent_ns)
+            self._endpoints.failed(endpoint)
+        return None
+
     def _may_leave(self, endpoint: Endpoint) -> bool:
         return endpoint.is_connected() or len(self._endpoints) > 1
 
@@ -599,9 +642,7 @@ class Connection:
         the next node, and the caller opens a new one. The end of a `finite` stream is no error. A stream `at_follower`
         ends without an error when another node would serve it better.
         """
-        messages = self._stream(
-            select, request, first_s_max, silence_s_max, finite=finite, at_follower=at_follower and self._prefer_leader
-        )
+        messages = self._stream(select, request, first_s_max, silence_s_max, finite=finite, at_follower=at_follower)
         if self._portal is not None:
             messages = self._portal.iterate_async(messages)
         with _errors_without_channels():
@@ -619,7 +660,8 @@ class Connection:
         finite: bool,
         at_follower: bool,
     ) -> AsyncGenerator[ResponseT, None]:
-        endpoint = (at_follower and self._endpoints.follower()) or self._endpoints.current
+        avoids_leader = at_follower and self._prefer_leader
+        endpoint = (avoids_leader and self._endpoints.follower()) or self._endpoints.current
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
         messages = aiter(call)
         within_s, is_first = first_s_max, True
@@ -632,8 +674,11 @@ class Connection:
                 if former is not None:
                     self._endpoints.failed(endpoint)
                     raise former
+                if at_follower and is_first and self._waits_to_join(message):
+                    self._endpoints.failed(endpoint)
+                    raise Unavailable(f"{endpoint.address} has not joined the cluster yet")
                 yield message
-                if at_follower and self._should_leave(endpoint, message, is_first=is_first):
+                if avoids_leader and self._should_leave(endpoint, message, is_first=is_first):
                     return
                 is_first = False
         except StopAsyncIteration:
@@ -703,7 +748,8 @@ class Connection:
 
     def _note(self, endpoint: Endpoint, response: Any) -> None:
         header: ResponseHeader = response.header  # every response has one
-        self.feature_level = header.feature_level
+        if not is_from_empty_node(response):
+            self.feature_level = header.feature_level
         self.answers += 1
         self._endpoints.answered(endpoint, header)
         if not self.members.is_started and header.cluster_id and not self.is_closing:

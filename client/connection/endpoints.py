@@ -204,6 +204,11 @@ class Endpoints:
         """Whether the current node is connected, and has not failed lately."""
         return self.current.is_connected() and not self._failed_within(self.current.address, AVOID_NS)
 
+    def in_turn(self) -> list[Endpoint]:
+        """All nodes, beginning with the one to ask next."""
+        count = len(self._endpoints)
+        return [self._at((self._current + offset) % count) for offset in range(count)]
+
     def find(self, address: str) -> Endpoint | None:
         return next((each for each in self._endpoints if each.address == address), None)
 

@@ -4,6 +4,7 @@
 // - A mutation that may have been applied is never reported as not applied.
 // - Only the given endpoints are called, and after their failure the members that members.js has learned.
 // - Once an incarnation of the cluster has answered, nodes of earlier ones count as unavailable.
+// - An empty node's answer to a read counts only if no other node answers.
 // - An endpoint that is unavailable again and again gets a new connection. Its address may lead to another node by now.
 "use strict";
 
@@ -88,6 +89,9 @@ function errorOfCall(failure) {
 /** These take a response's header, or a refusal's metadata. */
 const clusterOf = (origin) => origin?.clusterId ?? origin?.cluster_id;
 const isSameCluster = (one, other) => clusterOf(one) === clusterOf(other);
+
+/** Whether the answering node has no state of a cluster yet, like one that waits to join. */
+const isFromEmptyNode = ({ header }) => Boolean(header?.nodeId) && !header.clusterId;
 
 /** What the thread's one connection has heard: the latest incarnation, and how many answers. */
 const heard = { incarnation: 0, answers: 0, onIncarnation: undefined };
@@ -305,7 +309,9 @@ class Connection {
         const answer = await endpoint.send(pathOf(method), bytes, this.#metadata(), until + waitMs, signal);
         const message = this.#messageOf(endpoint, method, answer);
         if (type.fields.requestId) this.outage.noteAnswer(); // a node without a leader still answers some reads
-        return { message, sent, firstSent: uncertain ?? sent };
+        const reply = { message, sent, firstSent: uncertain ?? sent };
+        if (type.fields.requestId || !this.#mayHaveBetterAnswer(message)) return reply;
+        return this.#replyOfMember(method, bytes, { deadline, shareMs, signal }).then((better) => better ?? reply);
       } catch (failure) {
         signal?.throwIfAborted();
         const error = this.#isForeign(endpoint, failure.metadata, failures) ? noMember(endpoint) : failure;
@@ -332,6 +338,31 @@ class Connection {
     }
   }
 
+  #mayHaveBetterAnswer(message) {
+    return isFromEmptyNode(message) && this.#endpoints.length > 1;
+  }
+
+  /** Send a read to each node once, and return the first answer of one that is not empty. Throws a refusal. */
+  async #replyOfMember(method, bytes, { deadline, shareMs, signal }) {
+    const first = this.#endpoints.indexOf(this.#current);
+    for (const endpoint of [...this.#endpoints.slice(first), ...this.#endpoints.slice(0, first)]) {
+      if (performance.now() + LAST_ATTEMPT_MS_MIN > deadline) break;
+      const until = Math.min(deadline, performance.now() + shareMs);
+      try {
+        await this.#connect(endpoint, until, signal);
+        const sent = now();
+        const answer = await endpoint.send(pathOf(method), bytes, this.#metadata(), until, signal);
+        const message = this.#messageOf(endpoint, method, answer);
+        if (!isFromEmptyNode(message)) return { message, sent, firstSent: sent };
+      } catch (error) {
+        signal?.throwIfAborted();
+        if (error.kind !== "unavailable") throw error;
+      }
+      this.#failed(endpoint);
+    }
+    return undefined;
+  }
+
   /**
    * Yields the messages of one stream, and throws the error that ends it. The caller may then open another, which goes
    * to another node. A known follower is preferred, to spare the leader. `how` is as for `Endpoint.stream`.
@@ -348,6 +379,10 @@ class Connection {
       how.signal.throwIfAborted();
       for await (const answer of endpoint.stream(pathOf(method), bytes, this.#metadata(), how)) {
         const message = this.#messageOf(endpoint, method, answer);
+        const waitsToJoin = isFirst && this.#mayHaveBetterAnswer(message) && !message.header.leaderId;
+        if (waitsToJoin) {
+          throw new GarbageTruckError("unavailable", `${endpoint.address} has not joined the cluster yet`);
+        }
         yield message;
         if (!isFirst && message.header?.nodeId && !message.header.leaderId) {
           endpoint.reset(); // it may be cut off, and a balancer may know a better node
@@ -442,7 +477,8 @@ class Connection {
     if (error?.reason === "UNAUTHENTICATED" && tokenProblem) error.message = `${tokenProblem} (${error.message})`;
     if (error) throw error;
     const { nodeId = "", leaderId = "", featureLevel = 0 } = message.header ?? {};
-    [endpoint.nodeId, this.featureLevel] = [nodeId, featureLevel];
+    endpoint.nodeId = nodeId;
+    if (!isFromEmptyNode(message)) this.featureLevel = featureLevel;
     if (leaderId && leaderId !== nodeId) this.#seek(leaderId);
     if (message.header?.clusterId) this.#members.start();
     return message;

@@ -28,6 +28,8 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
     wanted, namespace, rights, feed = _filter(call, request), namespace_or_all(request), call.rights, call.node.feed
     if namespace:
         await call.require_namespace()
+    elif not call.node.machine.cluster_id:  # for an empty node, "from now on" would mean from the first event
+        await call.read()
     index = request.from_index - 1 if request.from_index else call.node.machine.event_index
     asked = (namespace, request.resource, frozenset(request.types))
     loop = asyncio.get_running_loop()

@@ -29,6 +29,10 @@ ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
 }
 NOTICES_MAX = 250
 """Each list of notices is cut to this length, so that a status always fits into one message."""
+EMPTY_NODE = (
+    "has no state of a cluster yet, so ask another node. If it was started with --join, it waits for"
+    " `garbagetruck member add`; otherwise it waits for a majority of its members"
+)
 
 AnyWarning = str | WarningDetail
 """A plain sentence has the reason "other"."""
@@ -39,6 +43,8 @@ def cluster_status(
 ) -> cluster_pb2.ClusterStatus:
     where = call.node.gateway.header()
     warnings: list[AnyWarning] = [*notices.alarms(heard.values(), where.leader_id)]
+    if not where.cluster_id:
+        warnings.append(f"{where.node_id} {EMPTY_NODE}")
     warnings.extend(status_warnings(members, heard, where.leader_id))
     report = StoreReport(members, heard, where.leader_id)
     disabled = dict(report.warnings())
@@ -47,7 +53,7 @@ def cluster_status(
     warnings.extend(levels(members, view.machine.feature_level))
     differences = notices.difference(view.machine.open_difference(), heard)
     warnings.extend(differences)
-    keeps = dict(notices.keep_warnings(view.machine, view.clock_ms))
+    keeps = dict(notices.keep_warnings(view.machine, view.clock_ms)) if where.cluster_id else {}
     advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps
     status = cluster_pb2.ClusterStatus(
         cluster_id=where.cluster_id,

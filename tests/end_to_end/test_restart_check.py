@@ -12,7 +12,7 @@ import tomlkit
 from garbagetruck.cluster.access.grants import token_proof
 from garbagetruck.cluster.access.issuing import encoded, make_api, make_authority, make_node
 from tests.cluster_fixtures.command_line import Line
-from tests.cluster_fixtures.local import LocalCluster
+from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.support.certificates import pem_of, redated
 from tests.support.waiting import until
 
@@ -73,7 +73,7 @@ class Site:
         return self.line("status --safe-to-stop", exits=None)[0]
 
     def until_safe(self):
-        until(lambda: "; safe to stop one" in self.verdict())
+        until(lambda: "; safe to stop one" in self.verdict(), period_s=0.5)
 
     def restart(self, **environ):
         if self.n3.alive:
@@ -100,7 +100,7 @@ def change_ca_of_one_node(site):
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory):
-    with LocalCluster(tmp_path_factory.mktemp("secured"), spare=3) as cluster:
+    with LocalCluster(tmp_path_factory.mktemp("secured"), spare=3, environ=STEADY) as cluster:
         asyncio.run(cluster.until_all_serve())
         site = Site(cluster)
         cluster.kill_supervisor()
@@ -152,10 +152,10 @@ FAULTS = {
 def test_a_node_knows_that_it_could_not_come_back(site, name):
     fault, cause, symptom = FAULTS[name]
     fault(site)
-    until(lambda: cause in site.verdict().partition(REFUSAL)[2])
+    until(lambda: cause in site.verdict().partition(REFUSAL)[2], period_s=0.5)
     site.line("status --safe-to-stop", exits=1)
     site.restart()
-    until(lambda: site.has_logged(symptom) if symptom else not site.n3.alive)
+    until(lambda: site.has_logged(symptom) if symptom else not site.n3.alive, period_s=0.5)
 
 
 def test_renewing_in_place_makes_it_safe_again(site):
