@@ -9,18 +9,16 @@ import tomllib
 import pytest
 import tomlkit
 
-from garbagetruck.cluster.access.grants import token_proof
-from garbagetruck.cluster.access.issuing import encoded, make_api, make_authority, make_node
+from garbagetruck.cluster.access.issuing import client_proof, encoded, make_api, make_authority, make_client, make_node
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.support.certificates import pem_of, redated
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.long
 
 VALID = {"now": dt.datetime.now(dt.UTC), "days": 1}
 NODES_CA, API_CA, OTHER_CA = (make_authority(name, **VALID) for name in ("nodes", "api", "other"))
-TOKEN = "gtk_" + "a" * 40
 REFUSAL = "not safe to stop one: n3 could not come back from a restart: "
 
 
@@ -55,7 +53,7 @@ class Site:
         self.put("ca", NODES_CA, node)
         self.put("clients", API_CA, node)
         self.file("secret", node).write_text("a secret")
-        grants = {"ann": {"role": "admin", "namespaces": ["*"], "proofs": [token_proof(TOKEN)]}}
+        grants = {"ann": {"role": "admin", "namespaces": ["*"], "proofs": [client_proof("ann")]}}
         self.file("grants", node).write_text(tomlkit.dumps(grants))
         port = self.cluster.base_port + 3 + int(node[1])
         self.configure("raft", node, tls_certificate=path("node.pem"), tls_key=path("node.key"))
@@ -177,3 +175,30 @@ def test_changes_that_need_a_restart_do_not_forbid_it(site):
     site.until_safe()
     site.restart(NEW_SECRET="a secret")
     site.until_safe()
+
+
+async def test_only_a_certificate_that_lapses_is_critical(site, driver):
+    def issue(left_s):
+        ends_s = time.time() + left_s
+        site.put("client", redated(make_client(API_CA, "ann", **VALID), API_CA, ends_s - 86_400, ends_s))
+
+    async def expiry_warnings():
+        await driver("listed", "namespaces")
+        status = await site.cluster.status("n1")
+        return [
+            "critical" if each in status.critical_warnings else each for each in status.warnings if "expire" in each
+        ]
+
+    async def is_quiet():
+        return await expiry_warnings() == []
+
+    issue(left_s=3_600)
+    tls = {
+        "authority": site.file("clients.pem"),
+        "certificate": site.file("client.pem"),
+        "key": site.file("client.key"),
+    }
+    await driver("connect", f"127.0.0.1:{site.cluster.base_port + 4}", tls=tls, timeoutMs=30_000)
+    assert await expiry_warnings() == ["critical"]
+    issue(left_s=86_000)
+    await eventually(is_quiet, period_s=0.5)
