@@ -63,6 +63,8 @@ class Health:
     can_reach: Callable[[str], bool]
     """Whether requests can be forwarded to the given node."""
     draining: bool = field(default=False, init=False)
+    connecting: bool = field(default=False, init=False)
+    """The node has just started, and some peers have not had the time to connect."""
     stuck_checks: int = field(default=0, init=False)
 
     @property
@@ -83,6 +85,7 @@ class Health:
             (lag_entries > LAG_ENTRIES_MAX, f"{lag_entries} committed entries are not applied yet"),
             (self.stuck_checks > STUCK_CHECKS_MAX, "writes to the data disk hang"),
             (not self.enrolment.complete, "the cluster does not have this node's record yet"),
+            (self.connecting, "the other nodes are still connecting"),
         )
         return tuple(reason for applies, reason in found if applies)
 
@@ -153,13 +156,22 @@ class NodeStatusBoard(PeerStatus):
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)
 
     async def check_routinely(self, health: Health) -> None:
-        """For readiness and the metrics, until cancelled. A node that is down is left to other alerts."""
+        """For readiness and the metrics, until cancelled. A node that is down is left to other alerts.
+
+        A peer that starts or stops has only some of its connections, so it counts once it has stayed for a whole round.
+        """
         while True:
             synced = self._synced
+            connected = self._connected()
             await asyncio.sleep(ROUTINE_CHECK_S)
-            status = await self._check_vitals(self.status(), self.peers.connected | self.log.status.connected)
-            self.routine_failures = status.failures
+            status = await self._check_vitals(self.status(), connected & self._connected())
+            gone = connected - self._connected()
+            self.routine_failures = tuple((what, peer) for what, peer in status.failures if peer not in gone)
             health.stuck_checks = health.stuck_checks + 1 if self._synced == synced else 0
+
+    def _connected(self) -> frozenset[str]:
+        """The peers that are connected at either port."""
+        return self.peers.connected | self.log.status.connected
 
 
 class ClockWatch(ApplyListener):

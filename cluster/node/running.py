@@ -13,6 +13,7 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.cluster.access.guard import REFRESH_INTERVAL_S
+from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.members.identity import NodeIdentity
@@ -20,6 +21,7 @@ from garbagetruck.cluster.node.compose import NodeParts, Tuning, api_server, htt
 from garbagetruck.cluster.node.world import World
 
 READY_POLL_S = 0.05
+CONNECT_MARGIN_S = 0.5
 STORAGE_DRAIN_S = 5.0
 """How long a draining node copies to the storage. The other nodes have whatever it misses."""
 REMOVAL_WAIT_S_MAX = 20.0
@@ -195,6 +197,8 @@ class ServerNode(Node):
 
     @override
     async def _open_ports(self) -> None:
+        self.health.connecting = True
+        self.tasks.start(self._wait_for_peers(), "first-connections")
         await self.http.start()
         self._started.append(self.http.stop)
         await self.api.start()
@@ -214,6 +218,19 @@ class ServerNode(Node):
         self.tasks.start(self.api.follow_readiness(), "follow-readiness")
         self.tasks.start(self.api.report_lockouts(), "report-lockouts")
         self.tasks.start(self.board.check_routinely(self.health), "routine-checks")
+
+    async def _wait_for_peers(self) -> None:
+        """Delay readiness until each running voter has dialled again, or a status would say that it does not answer."""
+        retry_s = raft_settings(self.settings).connection_retry_ms_max / 1_000
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(retry_s + CONNECT_MARGIN_S):
+                while self._unconnected_voters():  # noqa: ASYNC110 - Raft's connections change on another thread
+                    await asyncio.sleep(READY_POLL_S)
+        self.health.connecting = False
+
+    def _unconnected_voters(self) -> frozenset[str]:
+        raft = self.core.log.status
+        return raft.voters - (raft.connected & self.mesh.connected) - {self.identity.node_id}
 
     @override
     async def _drain_ports(self) -> None:

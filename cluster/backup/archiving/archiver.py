@@ -434,6 +434,7 @@ class Archiver(LeadershipObserver):
 
     def __post_init__(self) -> None:
         self.progress = ArchiveProgress()
+        self.leading_since_ns = 0
         self._epoch = 0
         self._changed = asyncio.Event()
         self._retries = Backoff(RETRY_S_MIN, RETRY_S_MAX)
@@ -441,6 +442,7 @@ class Archiver(LeadershipObserver):
 
     @override
     def started_leading(self, epoch: int) -> None:
+        self.leading_since_ns = self.monotonic_ns()
         self._epoch = epoch
         self._changed.set()
 

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster import errors
 from garbagetruck.cluster.backup.archiving.archiver import RETRY_S_MAX, TAKE_TIMEOUT_S, Archiver, NothingToCopy
 from garbagetruck.cluster.backup.archiving.recorder import Recorder
@@ -217,7 +218,10 @@ class StorageService:
 
     def waits(self) -> str:
         """A warning about the archive's lag, for operators; empty while the lag is small."""
-        if self.lag_s < LAG_WARNING_S:
+        leading_s = (self._monotonic_ns() - self._archiver.leading_since_ns) / NS_PER_S
+        # A follower asks the storage only every few seconds, so a new leader overestimates the lag at first.
+        is_estimate = leading_s < LAG_WARNING_S and not self.failure
+        if self.lag_s < LAG_WARNING_S or is_estimate:
             return ""
         why = f": {self.failure}" if self.failure else ""
         return f"nothing was archived for {self.lag_s:.0f} s, and the loss of every disk would cost as much{why}"
