@@ -40,7 +40,7 @@ class Authority:
 
     def sign(self, key, name, extension, hours, *more):
         issuer, subject = (x509.Name.from_rfc4514_string(f"CN={each}") for each in (self._name, name))
-        valid = (datetime.now(UTC) + timedelta(hours=each) for each in (-2, hours))
+        valid = (datetime.now(UTC) + timedelta(hours=each) for each in (-9_000, hours))
         builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), *valid)
         for each in extension, *more:
             builder = builder.add_extension(each, critical=False)

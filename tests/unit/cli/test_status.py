@@ -258,7 +258,7 @@ async def test_many_overdue_namespaces_are_folded(api, monkeypatch):
         ({"spaces": (replace(ROOT, free_inodes=0, total_inodes=100),)}, True),
         ({"spaces": (replace(ROOT, floor_bytes=60 * MIB),)}, False),
         ({"access": AccessFacts("enforce", expiries=(("a certificate", 1),))}, True),
-        ({"access": AccessFacts("enforce", grants_digest="a", grants_problem="it is empty")}, False),
+        ({"access": AccessFacts("observe", grants_digest="a", grants_problem="it is empty")}, False),
         ({"archive_waits": "PostgreSQL does not answer"}, False),
     ],
 )
