@@ -220,17 +220,17 @@ class ServerNode(Node):
         self.tasks.start(self.board.check_routinely(self.health), "routine-checks")
 
     async def _wait_for_peers(self) -> None:
-        """Delay readiness until each running voter has dialled again, or a status would say that it does not answer."""
+        """Delay readiness until each running member has dialled again, or a status would report it as down."""
         retry_s = raft_settings(self.settings).connection_retry_ms_max / 1_000
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(retry_s + CONNECT_MARGIN_S):
-                while self._unconnected_voters():  # noqa: ASYNC110 - Raft's connections change on another thread
+                while self._unconnected_peers():  # noqa: ASYNC110 - Raft's connections change on another thread
                     await asyncio.sleep(READY_POLL_S)
         self.health.connecting = False
 
-    def _unconnected_voters(self) -> frozenset[str]:
-        raft = self.core.log.status
-        return raft.voters - (raft.connected & self.mesh.connected) - {self.identity.node_id}
+    def _unconnected_peers(self) -> set[str]:
+        peers = {each.id for each in self.core.directory.places} - {self.identity.node_id}
+        return peers - (self.core.log.status.connected & self.mesh.connected)
 
     @override
     async def _drain_ports(self) -> None:
