@@ -43,7 +43,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
         10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
         11: "waits for silent holders, and for things that are locked, still written, or in doubt after a restore",
-        12: "rows that are deleted in batches, brakes that recognize a scale-in, and clusters founded on old roots",
+        12: "rows in batches, scale-ins, closes of silent sessions, absent hosts, and clusters founded on old roots",
     }
 )
 """What a level added, for people."""
@@ -251,6 +251,8 @@ class Features:
 
     reused_roots = Since(12)
     """The state records when the cluster was founded, and which roots an earlier one had: see `reused_roots`."""
+    silent_closes = Since(12)
+    """A session can be closed on condition that its holder is silent: see `overdue.refuse_unless_silent`."""
     row_batches = Since(12)
     """A claim may commit rows in batches, and a hold can stop it: see `row_batches`."""
     scale_ins = Since(12)

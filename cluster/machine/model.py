@@ -422,6 +422,8 @@ class EndedSession(Record, frozen=True):
     """Its deadline, when somebody other than its holder closed it."""
     actor: str = ""
     """Who did. Feature level 9."""
+    was_silent: bool = False
+    """It was closed only because it was silent, which overrules no witness. Feature level 12."""
 
 
 class Hold(Record, frozen=True):

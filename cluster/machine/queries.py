@@ -624,6 +624,11 @@ class Queries:
     def stream_close_is_news(self, session_id: str, stream_id: str) -> bool:
         return departures.close_is_news(self._state, session_id, stream_id)
 
+    def latest_stream_id(self, session_id: str) -> str:
+        """The id of the stream that the session opened last; empty if it has had none."""
+        stream = self._state.streams.get(session_id)
+        return "" if stream is None else stream.stream_id
+
     def session_heard_ms(self, session_id: str) -> int | None:
         """When its holder last renewed it. None if there is no such session."""
         session = self._state.sessions.get(session_id)
