@@ -253,6 +253,12 @@ class Invocation:
                 raise typer.Exit(Exit.INTERRUPTED) from error
             raise
 
+    def confirm_or_warn(self, danger: str) -> None:
+        """As `confirm`, but print the danger even with `--yes`, which may have been pasted from our own advice."""
+        if self.yes:
+            typer.echo(f"Warning: {printable(danger)}", err=True)
+        self.confirm(danger)
+
 
 def can_ask() -> bool:
     """Whether a person is there to answer a question."""

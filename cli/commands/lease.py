@@ -14,6 +14,7 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import about, read_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -38,11 +39,12 @@ from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, note, print_done, print_one, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
-from garbagetruck.client.errors import GarbageTruckError, Refused
+from garbagetruck.client.errors import GarbageTruckError, Refused, SessionEnded
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 
 READS_AT_ONCE_MAX = 32
+CLOSES_AT_ONCE_MAX = 32
 CLEANUP_WAITS = "the holder may not know yet, so a cleanup waits for what was left of its lease (not with --own)"
 
 COLUMNS = (
@@ -491,7 +493,13 @@ def get_session(invocation: Invocation, session_id: SessionId) -> None:
     print_one(invocation.output, shapes.to_json(record), SESSION_COLUMNS, "id")
 
 
-@command(session_app, "close", MUTATION, CONFIRMATION, examples=["garbagetruck session close ID --yes"])
+@command(
+    session_app,
+    "close",
+    MUTATION,
+    CONFIRMATION,
+    examples=["garbagetruck session close --if-silent ID", "garbagetruck session close ID --yes"],
+)
 def close_session(
     invocation: Invocation,
     session_id: Annotated[list[str], typer.Argument(metavar="ID...", help="The sessions.")],
@@ -501,13 +509,23 @@ def close_session(
             "--on-behalf/--own", help="With --on-behalf, cleanups also wait for the rest of the session's TTL."
         ),
     ] = True,
+    if_silent: Annotated[
+        bool, typer.Option("--if-silent", help="Spare a holder that is connected, and overrule no lock.")
+    ] = False,
 ) -> None:
     """Close sessions, and release all their leases.
 
-    A holder that is still running loses them. This also ends the wait for a silent holder.
+    A holder that is still running loses them. To end the wait for a dead holder, add --if-silent. That says which
+    sessions it has spared and why, and sparing one is no failure.
     """
     if invocation.request_id and session_id[1:]:
         raise typer.BadParameter("--request-id names one request; close one session with it")
+    if if_silent:
+        if not on_behalf:
+            raise typer.BadParameter("cannot be combined with --own; leave one out", param_hint="--if-silent")
+        invocation.confirm_or_warn(f"This ends the wait for silent holders; {CLOSE_IF_SILENT_RISK}.")
+        call(invocation, lambda truck: _close_silent(truck, invocation, session_id))
+        return
     invocation.confirm(
         f"All leases of session {', '.join(session_id)} end, and what nobody else holds will be cleaned, even if a"
         " process still uses it."
@@ -531,3 +549,33 @@ def close_session(
             raise refusals[0]
 
     call(invocation, work)
+
+
+async def _close_silent(truck: Truck, invocation: Invocation, session_ids: Sequence[str]) -> None:
+    """Close several at a time, because each close may wait for a node that does not answer."""
+    failures: list[BaseException] = []
+    for some in batched(session_ids, CLOSES_AT_ONCE_MAX):
+        results = await asyncio.gather(*(_close_if_silent(truck, each) for each in some), return_exceptions=True)
+        for session_id, result in zip(some, results, strict=True):
+            if isinstance(result, BaseException):
+                note(f"closing {session_id} failed")
+                failures.append(result)
+            else:
+                fields, sentence = result
+                print_done(invocation.output, fields, "id", sentence)
+    if failures:
+        raise failures[0]
+
+
+async def _close_if_silent(truck: Truck, session_id: str) -> tuple[shapes.Fields, str]:
+    """Return what became of the session, as fields and as a sentence."""
+    fields: shapes.Fields = {"id": session_id, "released": 0, "spared": None}
+    try:
+        released = await truck.sessions.close(session_id, if_silent=True)
+    except SessionEnded:
+        return fields, f"{session_id} has expired already"
+    except Refused as refusal:
+        if refusal.reason != "SESSION_NOT_SILENT":
+            raise
+        return fields | {"spared": refusal.metadata["because"]}, f"spared {session_id}: {refusal.message}"
+    return fields | {"released": released}, f"closed {session_id}; released {counted(released, 'lease')}"

@@ -103,7 +103,7 @@ SHAPES: Mapping[type, Shape] = {
         computed={"steps": lambda record: record.steps and _steps(record)},
         inlined="cleanup",
         null_if_empty="due_ms blocked_by blocked_because last_error outcome_detail last_holder new_target",
-        only_if_set="steps in_doubt",
+        only_if_set="steps in_doubt locked",
         left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
     ),
     client.Hold: Shape(null_if_empty="until_ms"),
@@ -150,7 +150,7 @@ DONE = Shape(
     null_if_empty="last_holder fencing_token",
     only_if_set="trash_until_at",
     left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because blocked_advice last_error"
-    " claim revision new_target steps step_outcomes expected_end labels in_doubt",
+    " claim revision new_target steps step_outcomes expected_end labels in_doubt locked",
 )
 """A `PendingCleanup` as a row of the record of deletions."""
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 
 from garbagetruck.client.connection import Reply, item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, consistency, hiding
-from garbagetruck.client.errors import FeatureNotBuilt, GarbageTruckError, invalid
+from garbagetruck.client.errors import FeatureNotBuilt, FieldViolation, GarbageTruckError, InvalidArgument, invalid
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.records import (
     NOTHING,
@@ -41,6 +41,7 @@ from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
 END_WAIT_LEVEL = 10
+IF_SILENT_LEVEL = 12
 SETTING_LEVELS = {"silence_wait_ms": 11, "scratch_grace_ms": 11}
 PAGE_ROWS_MAX = 1_000
 
@@ -64,13 +65,33 @@ class Sessions(Service):
         answer = await self.call_renew(session_id, timeout)
         return answer.message.remaining_ms / 1_000
 
-    async def close(self, session_id: str, *, on_behalf: bool = True, timeout: float | None = None) -> int:
+    async def close(
+        self, session_id: str, *, on_behalf: bool = True, if_silent: bool = False, timeout: float | None = None
+    ) -> int:
         """Close a session and release its leases; returns how many it had.
 
         The cleanups wait for what was left of the session. Its holder itself says `on_behalf=False`.
         Raises `SessionNotFound`, and `SessionEnded` when it had expired. A second close is no error.
+
+        `if_silent` only ends the wait for a silent holder, and overrules no lock. If the holder is connected, or may
+        be, it raises `PreconditionFailed` with the reason `SESSION_NOT_SILENT`.
         """
+        if if_silent:
+            if not on_behalf:
+                problem = "does not go with on_behalf=False, because a holder that calls is not silent; leave one out"
+                raise InvalidArgument(f"if_silent: {problem}", violations=(FieldViolation("if_silent", problem),))
+            return await self._close_if_silent(session_id, timeout)
         return await self.call_close(session_id, timeout, on_behalf=on_behalf, actor=user_at_host() * on_behalf)
+
+    async def _close_if_silent(self, session_id: str, timeout: float | None) -> int:
+        answer = await self._caller.mutate(
+            lambda stubs: stubs.session.CloseSilentSession,
+            await self._caller.require_level(IF_SILENT_LEVEL, "if_silent", timeout),
+            session_pb2.CloseSilentSessionRequest,
+            session_id=session_id,
+            actor=user_at_host(),
+        )
+        return answer.message.lease_count
 
     async def call_close(self, session_id: str, timeout: float | None, *, on_behalf: bool, actor: str = "") -> int:
         """A holder names no `actor`. That would make its close an operator's, which overrules the locks of blocks."""
@@ -568,7 +589,7 @@ class Cleanups(Service):
         """Allow claims again; raises `NotPaused`.
 
         `release_brake` also approves the cleanups that a brake holds back: it releases this namespace's brake, or with
-        `all_namespaces` the fleet's. `end_wait` only ends this namespace's wait after a restore.
+        `all_namespaces` the fleet's. `end_wait` only ends the wait after a restore, here or in all namespaces.
         """
         if end_wait:  # an older node would lift a pause instead
             timeout = await self._caller.require_level(END_WAIT_LEVEL, "end_wait", timeout)

@@ -330,6 +330,8 @@ class PendingCleanup:
     labels: Mapping[str, str] = field(default_factory=dict)
     in_doubt: bool = False
     """As in `Resource`."""
+    locked: bool = False
+    """A running program had locked it when its handler last looked. Always False from a node before version 0.7."""
 
 
 class Verdict(StrEnum):

@@ -39,6 +39,7 @@ from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
 from garbagetruck.cluster.machine.operations import Caller, ClientOperation, WithCaller
 from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.validation import check_operation
+from garbagetruck.cluster.open_streams import MemberStreams
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
 from garbagetruck.v1 import error_pb2, header_pb2
@@ -113,6 +114,7 @@ class Backend:
     """This node's own state, which may be a moment behind: for hints and feature levels, never for an answer."""
     cleanups: CleanupResolver
     peers: PeerStatus
+    streams: MemberStreams
     workers: WorkerCalls
     members: MemberCheck
     snapshots: SnapshotSource

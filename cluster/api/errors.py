@@ -83,6 +83,7 @@ REFUSALS: Mapping[Reason, ErrorCode] = MappingProxyType(
         Reason.SESSION_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "SESSION_NOT_FOUND"),
         Reason.SESSION_ENDED: ErrorCode(StatusCode.FAILED_PRECONDITION, "SESSION_ENDED"),
         Reason.SESSION_ID_TAKEN: INTERNAL,
+        Reason.SESSION_NOT_SILENT: ErrorCode(StatusCode.FAILED_PRECONDITION, "SESSION_NOT_SILENT"),
         Reason.HOLDER_MISMATCH: ErrorCode(StatusCode.FAILED_PRECONDITION, "HOLDER_MISMATCH"),
         Reason.RESOURCE_NOT_FOUND: ErrorCode(StatusCode.NOT_FOUND, "RESOURCE_NOT_FOUND"),
         Reason.RESOURCE_IN_USE: ErrorCode(StatusCode.FAILED_PRECONDITION, "RESOURCE_IN_USE"),

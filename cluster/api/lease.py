@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
-from garbagetruck.cluster.api import access, errors, pages, places, tickets, translate
+from garbagetruck.cluster.api import access, errors, pages, places, silent_sessions, tickets, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, accepted, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
@@ -596,6 +596,22 @@ async def close_session(call: Call, request: session_pb2.CloseSessionRequest) ->
         operation = replace(operation, actor=_revoker(call, request, foreign))
     outcome = await call.submit(operation, SessionClosed)
     return session_pb2.CloseSessionResponse(lease_count=outcome.leases_ending)
+
+
+async def close_silent_session(
+    call: Call, request: session_pb2.CloseSilentSessionRequest
+) -> session_pb2.CloseSilentSessionResponse:
+    if await access.foreign(call, (request.session_id,)):
+        _need_operator(call, "close a session of this holder")
+    actor = call.actor(request.actor)
+    operation = CloseSession(0, call.namespace, request.session_id, on_behalf=True, actor=actor, if_silent_since_ms=0)
+    call.check(operation)
+    if refusal := call.node.machine.not_enabled([operation]):
+        raise errors.of_refusal(refusal)
+    heard_ms = await silent_sessions.require_disconnected(call, request.session_id)
+    operation = replace(operation, entered_ms=call.entered_ms, if_silent_since_ms=heard_ms)
+    outcome = await call.submit(operation, SessionClosed)
+    return session_pb2.CloseSilentSessionResponse(lease_count=outcome.leases_ending)
 
 
 async def get_session(call: Call, request: session_pb2.GetSessionRequest) -> session_pb2.GetSessionResponse:

@@ -90,6 +90,7 @@ METHODS: Mapping[str, Row] = {
     "SessionService.KeepSessionAlive": (lease.keep_session_alive, RENEWS),
     "SessionService.AttachSession": (session_stream.attach_session, ATTACHES),
     "SessionService.CloseSession": (lease.close_session, RELEASES),
+    "SessionService.CloseSilentSession": (lease.close_silent_session, Right((LEASE, OPERATE), Scope.PART)),
     "SessionService.GetSession": (lease.get_session, READS),
     "SessionService.ListSessions": (lease.list_sessions, READS),
     "TemporaryService.FindFolder": (temporary.find_folder, LEASES),

@@ -50,16 +50,20 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
     ttl_ms = await lease.renew_one_session(call, opening)
     on_time_s = min(ttl_ms // 2, on_time_ms(request.heartbeat_ms)) / 1_000
     stream = Watched(call.namespace, request.session_id, stream_id, ttl_ms / 1_000, on_time_s, began_s)
-    if await _due_in_ms(call, stream) is None:
-        await call.read()  # the session has not reached this node yet
-    try:
-        async with aclosing(_serve(call, request, stream)) as responses:
-            async for response in responses:
-                yield response
-    except (asyncio.CancelledError, GeneratorExit):
-        if not call.has_deadline:  # that would end the stream of a program that runs on
-            call.node.stream_closes.add(stream)
-        raise
+    own_streams = call.node.streams.own_streams
+    with own_streams.serving(request.session_id):
+        if await _due_in_ms(call, stream) is None:
+            await call.read()  # the session has not reached this node yet
+        try:
+            async with aclosing(_serve(call, request, stream)) as responses:
+                async for response in responses:
+                    yield response
+        except (asyncio.CancelledError, GeneratorExit):
+            if not call.node.stream_closes.is_stopped:
+                own_streams.note_end(stream_id)
+            if not call.has_deadline:  # that would end the stream of a program that runs on
+                call.node.stream_closes.add(stream)
+            raise
 
 
 async def _serve(

@@ -77,6 +77,11 @@ class StreamCloses:
     def __len__(self) -> int:
         return len(self._reports)
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether this node is stopping, so that the end of a stream says nothing about its client."""
+        return self._is_stopped
+
     def add(self, stream: Watched) -> None:
         """Call it when gRPC has cancelled the stream."""
         if self._is_stopped:

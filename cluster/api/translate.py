@@ -315,7 +315,9 @@ def cleanup_message(
     if obstacle is not None:
         message.blocked_by, message.blocked_because = obstacle.kind, description_of(obstacle)
         message.blocked_advice.extend(obstacle.advice)
-    if resource.claims or resource.last_error or machine.answer(resource):
+    if answer := machine.answer(resource):
+        message.locked = answer.is_locked
+    if resource.claims or resource.last_error or answer:
         message.outcome = outcome_of(resource, machine)
         message.outcome_detail = progress_of(resource, machine, clock_ms)
     return message

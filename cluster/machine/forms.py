@@ -109,6 +109,7 @@ FORMS = (
     Form(22, 1, op.CloseSession, "session_id"),
     Form(23, 7, op.CloseSession, "session_id", on_behalf=True),
     Form(25, 9, op.CloseSession, "actor", on_behalf=True),
+    Form(143, 12, op.CloseSession, "if_silent_since_ms", on_behalf=True),
     Form(90, 7, op.NoteRefusal, "keep"),
     Form(94, 8, op.NoteRefusal, "cause"),
     Form(121, 10, op.NoteRefusal, "lost"),

@@ -372,6 +372,10 @@ def end_with_session(state: State, lease: Lease) -> None:
     if over.reason is not EndReason.EXPIRED:
         reason = EndReason.SESSION_CLOSED
         why = Why(Cause.REVOKED, over.actor) if over.relied_until_ms else endings.RELEASED
+    if over.was_silent:  # the operator has only ended the wait, so the thing is protected as after an expiry
+        why = Why(Cause.EXPIRED, over.actor)
+        lockouts.hold_if_locked_out(state, lease)
+        witnesses.note_death(state, lease)
     end(state, lease, reason, why, ended_ms=over.ended_ms, relied_until_ms=over.relied_until_ms)
 
 
@@ -575,21 +579,40 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
         if view is not None and closed and view.namespace == operation.namespace:
             return SessionClosed(0)  # closing is idempotent
         return refuse_ended_session(state, operation.session_id, operation.namespace)
+    since_ms = operation.if_silent_since_ms
+    if since_ms is not None and (refusal := overdue.refuse_unless_silent(state, session, since_ms)):
+        return refusal
     ending = state.leases_by_session.count(session.id)
     if state.features.departures and brakes.listens(state, session.namespace) and not operation.on_behalf:
         brakes.note_return(state, session.namespace, session.holder)
     if operation.on_behalf:
         departures.note_declared_exit(state, session)
     relied_until_ms = overdue.promised_ms(state, session) if operation.on_behalf else 0
-    end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor)
+    end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor, was_silent=since_ms is not None)
     return SessionClosed(ending)
 
 
-def end_session(state: State, session: Session, reason: EndReason, relied_until_ms: int = 0, actor: str = "") -> None:
+def end_session(
+    state: State,
+    session: Session,
+    reason: EndReason,
+    relied_until_ms: int = 0,
+    actor: str = "",
+    *,
+    was_silent: bool = False,
+) -> None:
     heard_ms = state.heard_ms(session)
     state.drop_session(session)
     ended = EndedSession(
-        session.id, session.namespace, session.holder, session.ttl_ms, state.clock_ms, reason, relied_until_ms, actor
+        session.id,
+        session.namespace,
+        session.holder,
+        session.ttl_ms,
+        state.clock_ms,
+        reason,
+        relied_until_ms,
+        actor,
+        was_silent,
     )
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)

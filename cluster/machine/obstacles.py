@@ -19,7 +19,7 @@ from itertools import takewhile
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
-from garbagetruck.base.waits import PASSING, EndedBy, Wait
+from garbagetruck.base.waits import IN_USE_RISK, PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine import (
     brake_scopes,
     brake_status,
@@ -356,6 +356,7 @@ def _waiting(state: State, resource: Resource) -> Obstacle:
             Wait.BACKOFF, f"its last attempt failed, the next one waits: {resource.last_error}", resource.due_ms
         )
     if answer.is_locked:
-        return Obstacle(Wait.NOT_YET, f"{answer.because}; `{OVERRULE}` deletes it anyway", resource.due_ms, (OVERRULE,))
+        why = f"{answer.because}; `{OVERRULE}` deletes it anyway, {IN_USE_RISK}"
+        return Obstacle(Wait.NOT_YET, why, resource.due_ms, (OVERRULE,))
     detail = "accepted, and not done yet" if answer.kind is AnswerKind.ACCEPTED else "the backend asked to wait"
     return Obstacle(Wait(answer.kind), f"{detail}: {answer.because}", resource.due_ms)

@@ -296,6 +296,8 @@ class CloseSession(Entry, frozen=True):
     on_behalf: bool = False
     """As in `ReleaseLeases`."""
     actor: str = ""
+    if_silent_since_ms: int | None = None
+    """Close it only if its holder was last heard at this time, more than a TTL ago. None: close it in any case."""
 
 
 class NoteRefusal(Entry, frozen=True):

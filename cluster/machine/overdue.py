@@ -17,14 +17,17 @@ Only a session with leases has a silence wait. A session is overdue until its ho
 """
 
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.waits import CLOSE_IF_SILENT, CLOSE_IF_SILENT_RISK
 from garbagetruck.cluster.machine import brakes, cuts, departures, lockouts
 from garbagetruck.cluster.machine.indexes import TimerKind
 from garbagetruck.cluster.machine.model import Overdue, Resource, Session
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 POSTPONED_MS_MAX = 3_600_000
@@ -128,6 +131,36 @@ def promise_left_ms(state: State, session_id: str) -> int:
     return max(0, promised_ms(state, state.sessions[session_id]) - state.clock_ms)
 
 
+# -- Ending the wait ---------------------------------------------------------------------------------------------------
+
+
+class Spared(StrEnum):
+    """Why a session was not closed as silent. The API sends it as the metadata `because`."""
+
+    HEARD = "heard"
+    REFUSED = "refused"
+    CONNECTED = "connected"
+    NODE_UNREACHABLE = "node_unreachable"
+    NODE_RESTARTED = "node_restarted"
+
+
+def spare(holder: str, because: Spared, predicate: str) -> Refused:
+    """The refusal to close a session. `predicate` continues a sentence about its holder."""
+    metadata = (("because", because.value), ("holder", holder))
+    return Refused(Reason.SESSION_NOT_SILENT, f"its holder {holder} {predicate}", "session_id", metadata=metadata)
+
+
+def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refused | None:
+    """Why the session may not be closed as silent, or None. `api/silent_sessions.py` has looked for open streams."""
+    heard_ms = state.heard_ms(session)
+    is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
+    if is_within_ttl or heard_ms != since_ms:
+        return spare(session.holder, Spared.HEARD, f"was heard {format_remaining(state.clock_ms - heard_ms)} ago")
+    if lockouts.is_refused(state, session):
+        return spare(session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running")
+    return None
+
+
 # -- Who is waited for -------------------------------------------------------------------------------------------------
 
 
@@ -144,11 +177,11 @@ class Silence(NamedTuple):
 
     @property
     def advice(self) -> str:
-        return f"session close -n {self.namespace} {self.session_id}"
+        return f"{CLOSE_IF_SILENT} -n {self.namespace} {self.session_id}"
 
     def told(self, clock_ms: int) -> str:
         silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"
-        return f"{silent}, and may be stopped or cut off; if it is dead, with its child processes, `{self.advice}` ends the wait"
+        return f"{silent}, and may be stopped or cut off; `{self.advice}` ends the wait; {CLOSE_IF_SILENT_RISK}"
 
 
 def silence_of(state: State, session_id: str) -> Silence | None:

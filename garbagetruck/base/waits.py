@@ -74,3 +74,17 @@ ROUTINE, REPEATED = ended_by(EndedBy.ROUTINE), ended_by(EndedBy.RETRY, EndedBy.B
 """Nobody has to hear of the first. With the second, the handler is called again."""
 LEASE_TO_KEEP, KEEP_LEASES = "lease acquire --existing --ttl 10m -o name", "lease release --own --keep-resource"
 """In a pipe, these two commands keep things in doubt by their names."""
+CLOSE_IF_SILENT = "session close --if-silent"
+
+# What an advised command can cost a running program. The advice says so, and so does the command, even with --yes.
+CLOSE_IF_SILENT_RISK = (
+    "closing spares connected programs and locked files, but deletes the other things of a program that is only stopped"
+    " or cut off"
+)
+IN_USE_RISK = "even if a running program still uses it"
+UNHOLD_RISK = "removing the hold deletes whatever has no lease by then, even if a running program still uses it"
+RELEASE_BRAKE_RISK = "releasing the brake deletes what it holds by then, even if a running program still uses it"
+END_WAIT_RISK = (
+    "ending the wait deletes whatever has no lease, even if the restore lost its keep, ticket or timer, and a running"
+    " program still needs it"
+)

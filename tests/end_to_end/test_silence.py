@@ -162,6 +162,29 @@ def test_i18_printed_command_ends_the_wait_for_a_dead_machine(scene):
 
 
 @pytest.mark.long
+def test_i18_close_if_silent_waits_for_the_writer(scene):
+    writer = "__import__('subprocess').Popen(['sh', '-c', 'while date > $0/out; do sleep 0.05; done', work])"
+    process, work = scene.block(within=f"{writer}; os.kill(os.getpid(), signal.SIGSTOP)", namespace="default")
+    (notice,) = until(lambda: [each for each in scene.operator.status().cleanup.held_back if each.kind == "silent"])
+    process.kill()
+    assert "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default")
+    scene.until_put_off(work, STILL_WRITTEN, "default")
+    goes_with(process, work)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("choice", ["", "--prefix"])
+def test_cleanup_now_names_the_lock_that_it_overrules(scene, choice):
+    _, work = scene.block(*BREAKS["stopped"])
+    scene.until_locked(work)
+    warning = f"a running program has locked {work}"
+    assert warning in scene.command(f"cleanup now --prefix {work} --dry-run")
+    assert work.exists()
+    assert warning in scene.command(f"cleanup now {choice} {work} --reason test --yes")
+    until(lambda: not work.exists(), GOES_S)
+
+
+@pytest.mark.long
 def test_close_goes_on_after_a_session_that_is_gone(scene):
     session = scene.operator.sessions.open(holder="ann", ttl=60)
     assert "--request-id" in scene.command(f"session close {session.id} gone --yes --request-id once", "default")

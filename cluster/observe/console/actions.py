@@ -14,10 +14,11 @@ from typing import Any, NamedTuple, TypeAlias
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import DAY_MS, HOUR_MS
-from garbagetruck.base.waits import Wait
+from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK, IN_USE_RISK, Wait
 from garbagetruck.cluster.api.errors import CallError, invalid, of_refusal
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.notices import SESSIONS_NAMED_MAX
 from garbagetruck.cluster.observe.console.pages import WAITING, is_sample
 from garbagetruck.cluster.observe.console.rendering import moment, resource_link
 from garbagetruck.cluster.observe.console.visit import GLANCE_ROWS_MAX, ROWS_MAX, Visit, sizes
@@ -195,6 +196,9 @@ async def settle(verdict: int, detail: str, visit: Visit) -> Plan:
         return Result(f"{title}: recorded for {settled} of {counted(len(matches), 'cleanup')}", failures)
 
     effects = [effect, f"This concerns {counted(len(unchanged), 'resource')}. {detail}"]
+    if verdict == cleanup_pb2.VERDICT_NOW:
+        locked = (each.resource for each in unchanged if each.locked)
+        effects += (f"A running program has locked {name}. This overrules that lock." for name in locked)
     if changed := len(matches) - len(unchanged):
         effects.append(f"{changed} of those that you chose changed in the meantime, and will be left out.")
     return Plan(title, effects, run, "/cleanups", cleanups=unchanged, is_dangerous=is_dangerous)
@@ -287,10 +291,31 @@ async def end_leases(visit: Visit) -> Plan:
     effects = (
         f"This ends {counted(holder.leases, 'lease')}. It was last heard {heard}.",
         f"Each resource without another lease, a hold or a keep is deleted after {wait}its grace. No brake stops that.",
+        f"A locked file is deleted, too, {IN_USE_RISK}.",
     )
     seen = f"{counted(holder.leases, 'lease')}, {'silent' if holder.is_silent else 'not silent'}"
     leases = (await visit.call("LeaseService.ListLeases", page_size=GLANCE_ROWS_MAX, **fields)).leases
     return Plan("End the leases", effects, run, "/holders", seen, leases=leases, subject=holder.name, is_dangerous=True)
+
+
+async def close_silent(visit: Visit) -> Plan:
+    session_ids = visit.get("sessions").split()
+    if not 0 < len(session_ids) <= SESSIONS_NAMED_MAX:
+        raise invalid("sessions", f"must name 1 to {SESSIONS_NAMED_MAX} sessions; go back to the overview")
+
+    async def run() -> Result:
+        fields = {"namespace": visit.get("ns"), "actor": visit.who.grant.name or "console"}
+        left_out = []
+        for each in session_ids:
+            try:
+                await visit.call("SessionService.CloseSilentSession", session_id=each, **fields)
+            except CallError as error:
+                left_out.append(f"session {each}: {error.message}")
+        closed = len(session_ids) - len(left_out)
+        return Result(f"Closed {closed} of {counted(len(session_ids), 'session')}", left_out)
+
+    effect = f"This closes up to {counted(len(session_ids), 'silent session')}; {CLOSE_IF_SILENT_RISK}."
+    return Plan("End the wait", (effect,), run, "/", is_dangerous=True, needs_reason=False)
 
 
 async def transfer(visit: Visit) -> Plan:
@@ -325,6 +350,7 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
     "unhold": unhold,
     "forget": forget,
     "end-leases": end_leases,
+    "close-silent": close_silent,
     "transfer": transfer,
     "snapshot": snapshot,
 }

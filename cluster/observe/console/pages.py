@@ -180,6 +180,10 @@ def cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         action, label = ACTIONS.get(each.kind, ("", ""))
         if action and each.go_on:
             way = link(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
+        elif each.kind == Wait.SILENT and each.go_on:
+            session_ids = each.go_on.partition(f" -n {each.namespace} ")[2]
+            way = link("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
+            meaning += f" The command for that is `{each.go_on}`."
         elif each.kind in OF_HANDLERS:
             way = link("/handlers", name=each.handler), "Show the handler"
         elif each.kind == "finds_nothing":

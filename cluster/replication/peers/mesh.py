@@ -25,6 +25,7 @@ from garbagetruck.cluster.errors import OutcomeUnknown, Overloaded
 from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.open_streams import OpenStreams, Sighting
 from garbagetruck.cluster.raft.connections import Admission, ConnectionListener, Disks, PeerConnection, Peering
 from garbagetruck.cluster.raft.network import Network, Refusals
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
@@ -37,6 +38,8 @@ from garbagetruck.cluster.replication.peers.wire import (
     PeerResponse,
     StatusRequest,
     StatusResponse,
+    StreamRequest,
+    StreamResponse,
     WireAddresses,
     failure,
 )
@@ -141,6 +144,7 @@ class PeerMesh(ConnectionListener):
         self._node_id = identity.node_id
         self.low_on_memory: frozenset[str] = frozenset()
         """The nodes whose memory alarm is on, among this one and its connected peers."""
+        self.own_streams = OpenStreams(monotonic_ns)
         self._request_ids = itertools.count(1)
         self._sent: dict[PeerConnection, dict[int, asyncio.Future[Frame]]] = defaultdict(dict)
         self._serving: dict[PeerConnection, Tasks] = defaultdict(lambda: Tasks(on_fatal))
@@ -230,6 +234,15 @@ class PeerMesh(ConnectionListener):
             raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
         return response
 
+    async def ask_stream(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
+        """See `MemberStreams`."""
+        if node_id == self._node_id:
+            return self.own_streams.sighting(session_id, latest_stream_id)
+        response = await self.request(node_id, lambda number: StreamRequest(number, session_id, latest_stream_id))
+        if not isinstance(response, StreamResponse):
+            raise PeerUnreachable(f"{node_id} sent the wrong kind of response")
+        return response.sighting
+
     def announce_memory(self, low: bool) -> None:
         """Tell every peer about this node's memory alarm, so that a new leader knows it at once."""
         self._note_memory(self._node_id, low=low)
@@ -267,8 +280,11 @@ class PeerMesh(ConnectionListener):
             is_second = self._runs.is_second(connection.hello.disk_id, message.run)
             status = StatusResponse.of(message.id, self._status(), self._places(), is_second=is_second)
             self._connections.send(connection, status)
+        elif isinstance(message, StreamRequest):
+            sighting = self.own_streams.sighting(message.session_id, message.latest_stream_id)
+            self._connections.send(connection, StreamResponse(message.id, sighting))
         else:
-            assert isinstance(message, PeerResponse | StatusResponse)
+            assert isinstance(message, PeerResponse | StatusResponse | StreamResponse)
             waiting = self._sent[connection].get(message.id)
             if waiting is not None and not waiting.done():
                 waiting.set_result(message)

@@ -20,6 +20,7 @@ from garbagetruck.cluster.api.errors import OPERATING_ERRORS
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
 from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.open_streams import Sighting
 from garbagetruck.cluster.raft.wire import Alive, Hello, Refused, WireFormat
 from garbagetruck.cluster.status import NodeRole, NodeStatus, RestartFacts
 
@@ -157,6 +158,21 @@ WireAddresses = tuple[str, str, str, str, str]
 """A member as an address book has it: its id, and its addresses `api`, `http`, `raft`, `peer`; empty where unknown."""
 
 
+class StreamRequest(msgspec.Struct, frozen=True, array_like=True, tag="stream"):
+    """Asks what the receiver knows about a session's stream. To any node of feature level 12."""
+
+    id: int
+    session_id: str
+    latest_stream_id: str
+
+
+class StreamResponse(msgspec.Struct, frozen=True, array_like=True, tag="sighted"):
+    """What the node knows about that stream."""
+
+    id: int
+    sighting: Sighting
+
+
 class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="how"):
     """Asks for the receiver's status, which it answers at once from memory, unless it has to `check`."""
 
@@ -228,7 +244,17 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
 _COPIED = tuple(each.name for each in fields(NodeStatus) if each.name in {*StatusResponse.__struct_fields__} - {"role"})
 """The status fields that are sent unchanged. The role is sent as a string, so that a new one breaks no connection."""
 
-Message = Hello | Refused | Alive | PeerRequest | PeerResponse | StatusRequest | StatusResponse
+Message = (
+    Hello
+    | Refused
+    | Alive
+    | PeerRequest
+    | PeerResponse
+    | StatusRequest
+    | StatusResponse
+    | StreamRequest
+    | StreamResponse
+)
 
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 _encoder = msgspec.msgpack.Encoder()

@@ -119,6 +119,7 @@ class Cleanup(_message.Message):
     EXPECTED_END_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    LOCKED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     resource: _builtins.str
@@ -178,6 +179,8 @@ class Cleanup(_message.Message):
     """Of a cleanup that is done: as in Resource.trash_until_wall_ms, for this `target` alone."""
     in_doubt: _builtins.bool
     """As in Resource. BatchSettle refuses VERDICT_NOW for it, with NOT_IN_GRACE."""
+    locked: _builtins.bool
+    """A running program had locked it when its handler last looked. VERDICT_NOW overrules that. Since version 0.7."""
     @_builtins.property
     def spec(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its handler and parameters."""
@@ -240,10 +243,11 @@ class Cleanup(_message.Message):
         expected_end: _resource_pb2.ExpectedEnd | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         in_doubt: _builtins.bool = ...,
+        locked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "expected_end", b"expected_end", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "in_doubt", b"in_doubt", "labels", b"labels", "last_error", b"last_error", "last_holder", b"last_holder", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "in_doubt", b"in_doubt", "labels", b"labels", "last_error", b"last_error", "last_holder", b"last_holder", "locked", b"locked", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -847,7 +851,8 @@ class ResumeRequest(_message.Message):
     """
     end_wait: _builtins.bool
     """Only end the namespace's wait after a restore, which approves the deletion of things whose leases or tickets the
-    restore may have lost. The first minute of the wait stays. Not with `all_namespaces` or `release_brake`.
+    restore may have lost. The first minute of the wait stays. Not with `release_brake`. Since version 0.7,
+    `all_namespaces` ends the wait of every namespace.
     """
     def __init__(
         self,

@@ -115,6 +115,11 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The session and its leases have ended. Metadata: `ended_ms`, `end_reason`, `cluster_id`, `incarnation`.
     Remedy: Stop using the resources, and open another session.
     """
+    ERROR_REASON_SESSION_NOT_SILENT: _ErrorReason.ValueType  # 97
+    """The session was spared, because its holder is connected or may be. Metadata: `holder`, and `because`, which is
+    `heard`, `connected`, `refused`, `node_unreachable` or `node_restarted`.
+    Remedy: Leave it open, or try again later. If you know that the holder is dead, close it without the condition.
+    """
     ERROR_REASON_RESOURCE_BEING_CLEANED: _ErrorReason.ValueType  # 22
     """The resource's cleanup is running, or may have deleted something (metadata: `state`). Or it is done, and an
     unfenced attempt may still arrive (metadata: `until_ms`, in cluster time).
@@ -399,6 +404,11 @@ Remedy: Stop using the resource, and acquire again.
 ERROR_REASON_SESSION_ENDED: ErrorReason.ValueType  # 21
 """The session and its leases have ended. Metadata: `ended_ms`, `end_reason`, `cluster_id`, `incarnation`.
 Remedy: Stop using the resources, and open another session.
+"""
+ERROR_REASON_SESSION_NOT_SILENT: ErrorReason.ValueType  # 97
+"""The session was spared, because its holder is connected or may be. Metadata: `holder`, and `because`, which is
+`heard`, `connected`, `refused`, `node_unreachable` or `node_restarted`.
+Remedy: Leave it open, or try again later. If you know that the holder is dead, close it without the condition.
 """
 ERROR_REASON_RESOURCE_BEING_CLEANED: ErrorReason.ValueType  # 22
 """The resource's cleanup is running, or may have deleted something (metadata: `state`). Or it is done, and an

@@ -44,6 +44,11 @@ class SessionServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_session__pb2.CloseSessionRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_session__pb2.CloseSessionResponse.FromString,
                 _registered_method=True)
+        self.CloseSilentSession = channel.unary_unary(
+                '/garbagetruck.v1.SessionService/CloseSilentSession',
+                request_serializer=garbagetruck_dot_v1_dot_session__pb2.CloseSilentSessionRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_session__pb2.CloseSilentSessionResponse.FromString,
+                _registered_method=True)
         self.GetSession = channel.unary_unary(
                 '/garbagetruck.v1.SessionService/GetSession',
                 request_serializer=garbagetruck_dot_v1_dot_session__pb2.GetSessionRequest.SerializeToString,
@@ -118,6 +123,17 @@ class SessionServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CloseSilentSession(self, request, context):
+        """Ends the wait for a silent holder: closes its session, unless the holder is connected or may be. Locks and the
+        wait for a writer still protect its things. Closing a closed session is no error. Since version 0.7.
+
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired,
+        FEATURE_NOT_ENABLED below level 12).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetSession(self, request, context):
         """Reads one session, also for some time after it ended.
 
@@ -163,6 +179,11 @@ def add_SessionServiceServicer_to_server(servicer, server):
                     servicer.CloseSession,
                     request_deserializer=garbagetruck_dot_v1_dot_session__pb2.CloseSessionRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_session__pb2.CloseSessionResponse.SerializeToString,
+            ),
+            'CloseSilentSession': grpc.unary_unary_rpc_method_handler(
+                    servicer.CloseSilentSession,
+                    request_deserializer=garbagetruck_dot_v1_dot_session__pb2.CloseSilentSessionRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_session__pb2.CloseSilentSessionResponse.SerializeToString,
             ),
             'GetSession': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSession,
@@ -314,6 +335,33 @@ class SessionService:
             '/garbagetruck.v1.SessionService/CloseSession',
             garbagetruck_dot_v1_dot_session__pb2.CloseSessionRequest.SerializeToString,
             garbagetruck_dot_v1_dot_session__pb2.CloseSessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CloseSilentSession(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.SessionService/CloseSilentSession',
+            garbagetruck_dot_v1_dot_session__pb2.CloseSilentSessionRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_session__pb2.CloseSilentSessionResponse.FromString,
             options,
             channel_credentials,
             insecure,

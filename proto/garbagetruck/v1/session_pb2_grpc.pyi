@@ -55,6 +55,13 @@ class SessionServiceStub:
 
     Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED when it had expired).
     """
+    CloseSilentSession: _aio.UnaryUnaryMultiCallable[_session_pb2.CloseSilentSessionRequest, _session_pb2.CloseSilentSessionResponse]
+    """Ends the wait for a silent holder: closes its session, unless the holder is connected or may be. Locks and the
+    wait for a writer still protect its things. Closing a closed session is no error. Since version 0.7.
+
+    Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired,
+    FEATURE_NOT_ENABLED below level 12).
+    """
     GetSession: _aio.UnaryUnaryMultiCallable[_session_pb2.GetSessionRequest, _session_pb2.GetSessionResponse]
     """Reads one session, also for some time after it ended.
 
@@ -136,6 +143,19 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         """Closes a session and releases all its leases. Closing a closed session is no error.
 
         Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_ENDED when it had expired).
+        """
+
+    @_abc_1.abstractmethod
+    def CloseSilentSession(
+        self,
+        request: _session_pb2.CloseSilentSessionRequest,
+        context: _aio.ServicerContext[_session_pb2.CloseSilentSessionRequest, _abc.Awaitable[_session_pb2.CloseSilentSessionResponse]],
+    ) -> _abc.Awaitable[_session_pb2.CloseSilentSessionResponse]:
+        """Ends the wait for a silent holder: closes its session, unless the holder is connected or may be. Locks and the
+        wait for a writer still protect its things. Closing a closed session is no error. Since version 0.7.
+
+        Errors: NOT_FOUND (SESSION_NOT_FOUND), FAILED_PRECONDITION (SESSION_NOT_SILENT, SESSION_ENDED when it had expired,
+        FEATURE_NOT_ENABLED below level 12).
         """
 
     @_abc_1.abstractmethod

@@ -29,6 +29,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
 from garbagetruck.cluster.machine.operations import Batch, ClientOperation, CreateCluster, EnterEpoch, Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.open_streams import OpenStreams, Sighting
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import (
     cleanup_pb2,
@@ -170,6 +171,22 @@ class OnlyFiles(CleanupResolver):
         return {}
 
 
+class Streams:
+    """This node is n1. `answers` has those of the others; None stands for a node that cannot be reached."""
+
+    def __init__(self):
+        self.now_ns = 0
+        self.own_streams = OpenStreams(lambda: self.now_ns)
+        self.answers = {}
+
+    async def ask_stream(self, node_id, session_id, latest_stream_id):
+        if node_id == "n1":
+            return self.own_streams.sighting(session_id, latest_stream_id)
+        if (answer := self.answers.get(node_id, Sighting.NONE)) is None:
+            raise PeerUnreachable(node_id)
+        return answer
+
+
 class OnlyLoopback:
     """Refuses members that are not on loopback."""
 
@@ -240,11 +257,13 @@ class Stand:
         self.tally = Tally()
         self.ready = True
         numbers = itertools.count(1)
+        self.streams = Streams()
         self.backend = Backend(
             gateway=self.gateway,
             machine=self.gateway.machine,
             cleanups=OnlyFiles(),
             peers=self.peers,
+            streams=self.streams,
             workers=self.workers,
             members=OnlyLoopback(),
             snapshots=self.outside,

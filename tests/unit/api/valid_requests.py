@@ -49,6 +49,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "SessionService.KeepSessionAlive": {"session_ids": ["x"]},
     "SessionService.AttachSession": {"session_id": "x"},
     "SessionService.CloseSession": {"session_id": "x"},
+    "SessionService.CloseSilentSession": {"session_id": "x"},
     "SessionService.GetSession": {"session_id": "x"},
     "TemporaryService.FindOwner": {"place": temporary_pb2.Place(path="/a")},
     "TemporaryService.Keep": {"place": temporary_pb2.Place(path="/a")},

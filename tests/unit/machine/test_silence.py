@@ -128,7 +128,7 @@ def test_status_and_explain_name_the_command_that_ends_the_wait():
     hosts.skip(5 * MINUTE_MS)
     (notice,) = hosts.notices()
     assert notice.description.startswith("service-0 in namespace default has been silent for 5m")
-    assert notice.go_on == f"garbagetruck session close -n default {session}"
+    assert notice.go_on == f"garbagetruck session close --if-silent -n default {session}"
     assert [f"garbagetruck {each.advice}" for each in log.machine.silences()] == [notice.go_on]
     end = log.machine.end_by_leases(log.machine.resource("default", "r0"))
     assert (end.kind, end.until_ms) == (Wait.SILENT, notice.ends_ms + 1)

@@ -13,10 +13,12 @@ from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resour
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportCleanup
 from garbagetruck.cluster.observe.console import visit
 from garbagetruck.cluster.observe.console.rendering import templates
+from garbagetruck.cluster.open_streams import Sighting
 from garbagetruck.v1 import namespace_pb2
 from tests.support.console import HOSTILE, MARKUP
 from tests.support.figures import print_figures
 from tests.support.orphans import claim, dead_letter, orphan, trashed
+from tests.support.silence import silent_session
 from tests.support.waiting import eventually
 from tests.unit.observe.node import a_node
 from tests.unit.observe.site import PAGES
@@ -202,6 +204,15 @@ async def test_holders_page_sorts_by_silence_and_ends_leases(site):
     assert "300 leases ended" in (await site.confirm(await site.get(busy))).text
     site.wait(5_000)
     assert (site.machine.summary().leases, site.machine.has_ready()) == (1, False)
+
+
+async def test_end_of_the_wait_spares_a_connected_holder(site):
+    session = await silent_session(site.api)
+    assert f"session close --if-silent -n default {session}" in (await site.get("/")).text
+    site.api.streams.answers["n2"] = Sighting.OPEN
+    assert "is connected" in (await site.confirm(await site.follow("/", "/do/close-silent"))).text
+    site.api.streams.answers["n2"] = Sighting.ENDED
+    assert "Closed 1 of 1" in (await site.confirm(await site.follow("/", "/do/close-silent"))).text
 
 
 async def test_leadership_is_handed_over_and_a_snapshot_is_taken(site):

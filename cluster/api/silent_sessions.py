@@ -1,0 +1,61 @@
+"""Asks every node whether a session's holder is still connected, before `CloseSilentSession` closes it (I18).
+
+The operation carries the time at which the holder was last heard before the nodes were asked. Opening a stream counts
+as a heartbeat, so the machine refuses the close if the holder has connected since.
+"""
+
+import asyncio
+from collections.abc import Mapping
+
+from garbagetruck.base.durations import format_duration
+from garbagetruck.cluster.api import errors
+from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.gateway import PeerUnreachable
+from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine.overdue import Spared, spare
+from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
+
+ASK_S_MAX = 2.0
+
+
+async def require_disconnected(call: Call, session_id: str) -> int:
+    """Return when the session's holder was last heard. Raises `CallError` if it has an open stream, or may have one."""
+    view = await call.read()
+    session = view.machine.session(session_id, view.clock_ms)
+    heard_ms = view.machine.session_heard_ms(session_id)
+    if session is None or heard_ms is None or session.namespace != call.namespace:
+        return 0  # the machine answers for a session that is over
+    stream_id = view.machine.latest_stream_id(session_id)
+    if not stream_id:
+        return heard_ms
+    # Only a learner that serves nobody can be below this level.
+    nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
+    answers = await asyncio.gather(*(_ask(call, each, session_id, stream_id) for each in nodes))
+    if found := _reason_to_spare(dict(zip(nodes, answers, strict=True))):
+        raise errors.of_refusal(spare(session.holder, *found))
+    return heard_ms
+
+
+async def _ask(call: Call, node_id: str, session_id: str, stream_id: str) -> Sighting | None:
+    """Return the node's answer, or None if it gives none in time."""
+    try:
+        async with asyncio.timeout(min(ASK_S_MAX, call.timeout_s / 2)):
+            return await call.node.streams.ask_stream(node_id, session_id, stream_id)
+    except (PeerUnreachable, TimeoutError):
+        return None
+
+
+def _reason_to_spare(answers: Mapping[str, Sighting | None]) -> tuple[Spared, str] | None:
+    def nodes_with(answer: Sighting | None) -> str:
+        return " or ".join(sorted(node_id for node_id, each in answers.items() if each is answer))
+
+    if nodes := nodes_with(Sighting.OPEN):
+        return Spared.CONNECTED, f"is connected: its stream to {nodes} is open"
+    if nodes_with(Sighting.ENDED):
+        return None
+    if nodes := nodes_with(None):
+        return Spared.NODE_UNREACHABLE, f"may be connected to {nodes}, which did not answer"
+    if nodes := nodes_with(Sighting.RESTARTED):
+        ago = format_duration(RECONNECT_MS)
+        return Spared.NODE_RESTARTED, f"may only have lost its stream when {nodes} restarted, less than {ago} ago"
+    return None
