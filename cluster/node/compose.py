@@ -426,6 +426,7 @@ def api_server(node: NodeParts) -> ApiServer:
         machine=core.machine,
         cleanups=RegistryResolver(world.handlers),
         peers=node.board,
+        streams=node.mesh,
         workers=node.worker_calls,
         members=SettingsMemberCheck(settings),
         snapshots=node.snapshots,
