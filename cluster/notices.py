@@ -22,7 +22,16 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.space import Space, merged
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
-from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP, Wait
+from garbagetruck.base.waits import (
+    CLOSE_IF_SILENT,
+    CLOSE_IF_SILENT_RISK,
+    END_WAIT_RISK,
+    IN_USE_RISK,
+    KEEP_LEASES,
+    LEASE_TO_KEEP,
+    UNHOLD_RISK,
+    Wait,
+)
 from garbagetruck.cluster.machine import reused_roots, sentences
 from garbagetruck.cluster.machine.brake_scopes import FLEET
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
@@ -157,6 +166,7 @@ def held_back(
     `may_name`: whether the reader may learn the names of resources in this namespace.
     """
     yield from _pauses(machine, clock_ms)
+    yield from _doubts(machine, may_name)
     yield from _silences(machine, clock_ms)
     yield from _locks(machine, clock_ms, may_name)
     yield from _brakes(machine, clock_ms)
@@ -313,10 +323,14 @@ def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 
 def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+    """The waits for leases that a restore may have lost. They end by themselves, so they are information."""
+
     def notice(left_ms: int, text: str, look: str, go_on: str = "", namespace: str = "") -> Notice:
         ends_ms = 0 if machine.cleanups_paused else machine.clock_ms + left_ms
-        ends = _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
-        return Notice(Wait.RESTORED, text + ends, look, go_on, namespace, ends_ms=ends_ms)
+        text += _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
+        if go_on:
+            text += f"; {END_WAIT_RISK}"
+        return Notice(Wait.RESTORED, text, look, go_on, namespace, ends_ms=ends_ms, severity=Severity.INFO)
 
     but = ", except those of new temporary things," if machine.was_restored_recently else ""
     waits_ms = {each.name: machine.wait_left_ms(each.name) or 0 for each in machine.namespaces()}
@@ -328,26 +342,52 @@ def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         yield notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.in_doubt()
     for name, left_ms in waits_ms.items():
-        end_wait = f"{RESUME} -n {name} --end-wait --reason 'not needed'"
         if left_ms > (for_all_ms or 0):
             text = f"cleanups in namespace {name}{but} wait for tickets and timers that the restore may have lost"
-            yield notice(
-                left_ms, text, f"garbagetruck cleanup preview -n {name}", end_wait * (name not in in_doubt), name
-            )
-        if number := in_doubt.get(name):
-            yield _in_doubt(name, number, end_wait * (machine.wait_left_ms(name) is None))
+            go_on = "" if name in in_doubt else _end_wait(f"-n {name}")
+            yield notice(left_ms, text, f"garbagetruck cleanup preview -n {name}", go_on, name)
 
 
-def _in_doubt(name: str, number: int, end_wait: str) -> Notice:
-    """`end_wait` is empty while it would also give up lost tickets."""
-    look = f"garbagetruck resource list -n {name} --state in_doubt"
-    keep = f"garbagetruck {LEASE_TO_KEEP} -n {name} -- | xargs -r garbagetruck {KEEP_LEASES} -n {name}"
-    text = (
-        f"namespace {name} has {counted(number, 'thing')} in doubt, because the restore may have lost keeps; keep them"
-        " all, or find the ones that you need with scan --references and keep those (see `garbagetruck docs"
-        f" disaster-recovery`){'; ending the wait deletes the rest' if end_wait else ''}"
+def _doubts(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+    """The things in doubt of each namespace. A reader who sees all namespaces first gets commands for all at once."""
+    counts = {name: number for name, number in machine.in_doubt().items() if number}
+    if len(counts) > 1 and may_name(""):
+        text = f"{len(counts)} namespaces have {counted(sum(counts.values()), 'thing')} in doubt"
+        is_wait_over = all(machine.wait_left_ms(each.name) is None for each in machine.namespaces())
+        yield _in_doubt("", text, is_wait_over=is_wait_over)
+    for name, number in counts.items():
+        text = f"namespace {name} has {counted(number, 'thing')} in doubt"
+        yield _in_doubt(name, text, is_wait_over=machine.wait_left_ms(name) is None)
+
+
+def _in_doubt(name: str, text: str, *, is_wait_over: bool) -> Notice:
+    """An empty `name` means all namespaces. Until the wait is over, ending it would also give up lost tickets."""
+    scope = f"-n {name}" if name else "-A"
+    text += (
+        ", because the restore may have lost keeps; keep them all, or find the ones that you need with scan"
+        " --references and keep those (see `garbagetruck docs disaster-recovery`)"
     )
-    return Notice(Wait.RESTORED, text, look, end_wait, name, keep_all=f"{look} -o name | xargs -rd '\\n' {keep}")
+    go_on = ""
+    if is_wait_over:
+        text += f"; {END_WAIT_RISK}"
+        go_on = _end_wait(scope)
+    look = f"garbagetruck resource list {scope} --state in_doubt"
+    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=_keep_all(name))
+
+
+def _end_wait(scope: str) -> str:
+    return f"{RESUME} {scope} --end-wait --reason 'not needed'"
+
+
+def _keep_all(name: str) -> str:
+    """The pipe that keeps everything in doubt. An empty `name` means all namespaces."""
+    if not name:
+        return f"garbagetruck namespace list -o name | while read -r ns; do {_keep_all('$ns')}; done"
+    return (
+        f"garbagetruck resource list -n {name} --state in_doubt -o name"
+        f" | xargs -rd '\\n' garbagetruck {LEASE_TO_KEEP} -n {name} --"
+        f" | xargs -r garbagetruck {KEEP_LEASES} -n {name}"
+    )
 
 
 def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -400,11 +440,11 @@ def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice
     text = (
         f"{', '.join(holders)} in namespace {name} {'have' if holders[1:] else 'has'} been silent for"
         f" {format_remaining(clock_ms - sessions[-1].heard_ms)} in {counted(len(sessions), 'session')}; the leases"
-        f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later}; close the sessions"
-        " only if those programs and their child processes are dead"
+        f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later};"
+        f" {CLOSE_IF_SILENT_RISK}"
     )
     look += "" if holders[1:] else f" --holder={shlex.quote(holders[0])}"
-    go_on = f"garbagetruck session close -n {name} {' '.join(each.session_id for each in sessions)}"
+    go_on = f"garbagetruck {CLOSE_IF_SILENT} -n {name} {' '.join(each.session_id for each in sessions)}"
     return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
@@ -416,7 +456,7 @@ def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> 
             f"{oldest.name if is_named else 'a thing'} in namespace {name} is still locked,"
             f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease"
             f"{f', and so are {len(others)} more' if others else ''}; a program still has its block open, or a child"
-            " process of it still runs; end that process, or clean the thing now if it is not needed"
+            f" process of it still runs; end that process; cleaning the thing now deletes it, {IN_USE_RISK}"
         )
         go_on = f"garbagetruck cleanup now -n {name} --reason 'not in use' {shlex.quote(oldest.name)}"
         yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on * is_named, name)
@@ -515,6 +555,7 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
         )
         if machine.was_restored_recently:
             text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
+        text += f"; {UNHOLD_RISK}"
         look, go_on = command("list", REFUSED_HOLD), command("unhold", REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
     if number := usage.refused_keeps:

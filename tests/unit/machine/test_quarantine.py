@@ -192,4 +192,4 @@ def test_i9_status_tells_only_of_the_namespace_if_only_timers_are_waited_for():
     assert log.machine.quarantine_left_ms == 0
     (wait,) = (each for each in notices.held_back(log.machine, log.at_ms, {}, ()) if each.kind == "restored")
     assert wait.namespace == "default"
-    assert wait.description.endswith("for up to 40s after cleanups are resumed")
+    assert "for up to 40s after cleanups are resumed; ending the wait deletes" in wait.description
