@@ -17,7 +17,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
-from garbagetruck.base.waits import ROUTINE, Wait
+from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import about, cleanups_in, kept_cleanups, read_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -302,6 +302,7 @@ def pause(invocation: Invocation, all_namespaces: EveryNamespace = False, reason
         "garbagetruck cleanup resume",
         "garbagetruck cleanup resume --all-namespaces --yes",
         'garbagetruck cleanup resume -n tenant-7 --end-wait --reason "its queue is empty" --yes',
+        'garbagetruck cleanup resume --all-namespaces --end-wait --reason "all that is needed is kept"',
         'garbagetruck cleanup resume -n tenant-7 --release-brake --reason "they are really gone" --yes',
         'garbagetruck cleanup resume --all-namespaces --release-brake --reason "the fleet was replaced" --yes',
     ],
@@ -322,16 +323,17 @@ def resume(
     """End a pause, or release a brake.
 
     With -A it lifts every pause of the whole cluster, also one that a restore or a fault began, so read `status` first.
-    It asks for confirmation with -A, --release-brake or --end-wait.
+    With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait.
     """
-    if end_wait and (all_namespaces or release_brake):
-        raise typer.BadParameter("cannot be combined with -A or --release-brake", param_hint="--end-wait")
+    if end_wait and release_brake:
+        raise typer.BadParameter("cannot be combined with --release-brake", param_hint="--end-wait")
     if end_wait:
-        _confirm_end_of_wait(invocation)
-    elif all_namespaces and release_brake:
-        invocation.confirm("Everything that the brake of the whole fleet holds back will be deleted.")
+        _confirm_end_of_wait(invocation, everywhere=all_namespaces)
     elif release_brake:
-        invocation.confirm(f"Everything that the brake of {invocation.namespace} holds back will be deleted.")
+        whose = "the whole fleet" if all_namespaces else invocation.namespace
+        invocation.confirm_or_warn(
+            f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}. A pause there ends, too."
+        )
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
 
@@ -352,21 +354,29 @@ def resume(
         note(f"- {printable(each.description)}")
 
 
-def _confirm_end_of_wait(invocation: Invocation) -> None:
-    async def waiting(truck: Truck) -> list[str]:
-        for notice in (await truck.status()).cleanup.held_back:
-            if notice.keep_all and notice.namespace == invocation.namespace:
-                note(f"Warning: {printable(notice.description)}")
-        return [each.resource async for each in truck.cleanups.preview(within=0) if each.blocked_by in WAITS_OF_RESTORE]
+def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
+    """Show what is in doubt, which waits are cut short and what would go at once, and then ask."""
 
-    names = call(invocation, waiting)
-    for name in names[:NAMES_SHOWN_MAX]:
-        note(printable(name))
-    note(f"{counted(len(names), 'thing')} due now; `cleanup preview -n {invocation.namespace} --all` shows all to come")
-    invocation.confirm(
-        f"Everything in {invocation.namespace} that is due or in doubt will be deleted once it has no lease, even if"
-        " the restore lost its keep, ticket or timer."
-    )
+    async def show(truck: Truck) -> None:
+        namespaces = [invocation.namespace]
+        if everywhere:
+            namespaces = [each.name async for each in truck.namespaces.list()]
+        for notice in (await truck.status()).cleanup.held_back:
+            is_cluster_wait = not notice.namespace and not notice.keep_all
+            if notice.kind == Wait.RESTORED and (notice.namespace in namespaces or is_cluster_wait):
+                note(f"Warning: {printable(notice.description)}")
+        for namespace in namespaces:
+            coming = truck.in_namespace(namespace).cleanups.preview(within=0)
+            names = [each.resource async for each in coming if each.blocked_by in WAITS_OF_RESTORE]
+            for name in names[:NAMES_SHOWN_MAX]:
+                note(printable(name))
+            if names or not everywhere:
+                due = counted(len(names), "thing")
+                note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all to come")
+
+    call(invocation, show)
+    where = "any namespace" if everywhere else invocation.namespace
+    invocation.confirm_or_warn(f"This concerns everything in {where} that is due or in doubt: {END_WAIT_RISK}.")
 
 
 @command(
@@ -538,7 +548,8 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     Holds, pauses, brakes, circuit breakers and the rest of a released TTL still apply, and a kept resource stays.
     A new lease delays the cleanup. If it was taken with --cleanup and without --existing, the grace applies again.
 
-    A file without a lease is deleted even if a program still has its block open, or writes to it.
+    A file without a lease is deleted even if a program still has its block open, or writes to it. The command
+    and its dry run name the locks that the cluster knows of. It looks for a lock only once the grace is over.
     """
     who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
@@ -551,7 +562,8 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     seen = call(invocation, lambda truck: _read_to_erase(truck, invocation))
     advising = about(invocation, resource, cleanups_in(seen))
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
-    invocation.confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}."))
+    confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn  # a leased one is refused
+    confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}, {IN_USE_RISK}."))
 
     async def work(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
@@ -579,7 +591,15 @@ async def _read_to_erase(truck: Truck, invocation: Invocation) -> Resource:
             note(f"Warning: something named {resource} was kept, so it stays. {erase}")
         if story.resource and story.resource.in_doubt:
             note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
+        _warn_of_locks([await truck.cleanups.get(resource)])
     return await truck.resources.get(resource)
+
+
+def _warn_of_locks(chosen: Iterable[PendingCleanup]) -> None:
+    """Name each lock that an erasure overrules."""
+    for each in chosen:
+        if each.locked:
+            note(f"Warning: a running program has locked {printable(each.resource)}; this command overrules that lock")
 
 
 async def _warn_of_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
@@ -791,6 +811,7 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
         note(f"No such dead letter of namespace {invocation.namespace} has a new target; -n names another namespace.")
     elif not found:
         _tell_why_none(invocation, verdict)
+    _warn_of_locks(found if is_now else ())
     if invocation.dry_run:
         rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")

@@ -12,7 +12,7 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment, printable
-from garbagetruck.base.waits import Wait
+from garbagetruck.base.waits import IN_USE_RISK, Wait
 from garbagetruck.cli.arguments.cleanups import about, kept_cleanups
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -60,6 +60,7 @@ app = typer.Typer(name="resource", help="Show, explain, hold, forget and import 
 app.add_typer(resource_import.app)
 
 UNHOLDS_AT_ONCE_MAX = 32
+NAMES_SHOWN_MAX = 20
 STATES = [state.value for state in ResourceState if state not in (ResourceState.UNKNOWN, ResourceState.CLEANED)]
 """The states that can be listed. A cleaned resource can only be read by name."""
 IN_DOUBT = "in_doubt"
@@ -227,14 +228,16 @@ def unhold(
 
 
 def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
-    async def find(truck: Truck) -> list[str]:
+    async def find(truck: Truck) -> list[Resource]:
         listing = truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
-        return [each.name async for each in _with_hold(listing, hold_id)]
+        return [each async for each in _with_hold(listing, hold_id)]
 
-    names = call(invocation, find)
+    held = call(invocation, find)
+    names = [each.name for each in held]
     if not names:
         fail(f"no such resource of namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
     chosen, left = counted(len(names), "resource"), iter(names)
+    _warn_of_unprotected(held)
     invocation.confirm(f"Without hold {hold_id} the cleanup of {chosen} may begin at once.")
 
     async def remove(truck: Truck) -> None:
@@ -249,6 +252,15 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
         raise
     fields = {"hold_id": hold_id, "resources": len(names)}
     print_done(invocation.output, fields, "hold_id", f"took {hold_id} off {chosen}")
+
+
+def _warn_of_unprotected(held: list[Resource]) -> None:
+    """Name the resources that only this hold protects. A holder that was refused may still be running."""
+    doomed = [each for each in held if each.cleanup and not (each.lease_count or each.kept_by or each.holds[1:])]
+    for each in doomed[:NAMES_SHOWN_MAX]:
+        note(f"Warning: {printable(each.name)} has no lease, so it will be deleted, {IN_USE_RISK}")
+    if len(doomed) > NAMES_SHOWN_MAX:
+        note(f"Warning: the same goes for {len(doomed) - NAMES_SHOWN_MAX:,} more")
 
 
 def _with_hold(listing: Listing[Resource], hold_id: str) -> Listing[Resource]:

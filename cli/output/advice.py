@@ -67,7 +67,7 @@ def completed(invocation: Invocation, text: str, *advice: str) -> str:
 
 def completed_pipe(invocation: Invocation, pipe: str) -> str:
     """Complete each of our commands in a pipe that names no resource."""
-    return re.sub(r"garbagetruck (.*?)(?= -- | \||$)", lambda found: command_text(invocation, found[1]), pipe)
+    return re.sub(r"garbagetruck (.*?)(?= -- | \||;|$)", lambda found: command_text(invocation, found[1]), pipe)
 
 
 def _with_arguments(invocation: Invocation, words: str) -> str:

@@ -6,6 +6,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from garbagetruck.base.batching import batched
 from garbagetruck.base.targets import searchable, touches
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
@@ -14,6 +15,7 @@ from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.translate import OUTCOMES
+from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -32,7 +34,7 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
     SettleCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, ResourceChanged
+from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
@@ -199,8 +201,8 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
     if request.release_brake:
         call.rights.need_reason(request.reason, "release the brake")
     if request.end_wait:
-        if request.all_namespaces or request.release_brake:
-            raise errors.invalid("end_wait", "goes with one namespace, and without release_brake; send it alone")
+        if request.release_brake:
+            raise errors.invalid("end_wait", "does not go with release_brake; send it alone")
         call.rights.need_reason(request.reason, "end the wait")
     operation = ResumeCleanups(
         call.entered_ms,
@@ -211,8 +213,29 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
         request.release_brake,
         request.end_wait,
     )
-    await call.submit(operation, Acknowledged)
+    if request.end_wait and request.all_namespaces:
+        await _end_every_wait(call, operation)
+    else:
+        await call.submit(operation, Acknowledged)
     return cleanup_pb2.ResumeResponse()
+
+
+async def _end_every_wait(call: Call, operation: ResumeCleanups) -> None:
+    """End the wait of each namespace by an operation of its own. Without a namespace, it would lift the pause."""
+    call.check(replace(operation, namespace=DEFAULT_NAMESPACE))
+    names = [each.name for each in (await call.read()).machine.namespaces()]
+    outcomes: list[Outcome] = []
+    for some in batched(names, call.node.limits.items_per_request_max):
+        outcomes += await call.commit([replace(operation, namespace=name) for name in some])
+    refusals = [each for each in outcomes if isinstance(each, Refused)]
+    failures = [each for each in refusals if each.reason not in (Reason.NOT_PAUSED, Reason.NAMESPACE_NOT_FOUND)]
+    has_ended_one = len(refusals) < len(outcomes)
+    if failures and has_ended_one:
+        raise OutcomeUnknown(f"only some waits have ended, so repeat the call: {failures[0].message}")
+    if failures:
+        raise errors.of_refusal(failures[0])
+    if not has_ended_one:
+        raise errors.of_refusal(Refused(Reason.NOT_PAUSED, "no namespace has a wait after a restore to end"))
 
 
 async def close_breaker(call: Call, request: cleanup_pb2.CloseBreakerRequest) -> cleanup_pb2.CloseBreakerResponse:

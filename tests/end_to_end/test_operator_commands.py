@@ -315,14 +315,15 @@ def stopped_program(operator):
             process.kill()
 
 
-@follows("session list --holder", "session close")
+@follows("session list --holder", "session close --if-silent")
 def silent_holders(operator):
     for asking in (STATUS, "garbagetruck resource explain {}"):
         with stopped_program(operator) as file:
             said = operator.until_told("has been silent", asking.format(file))
             assert asking != STATUS or "app-" in operator.follow(said, "session list")
-            operator.follow(said, "session close")
-            until_gone(file)
+            assert "is connected" in operator.follow(said, "session close")
+        assert "released 1 lease" in operator.follow(said, "session close")
+        until_gone(file)
 
 
 @follows("cleanup list -A --outcome", "cleanup now --reason")
@@ -393,6 +394,8 @@ def moved_root(operator):
 @follows(
     "status",
     "resource list --state",
+    "resource list --state -o",
+    "namespace list -o",
     "cleanup resume --end-wait --reason",
     "lease acquire --existing --ttl -o",
     "lease release --own --keep-resource",
@@ -407,14 +410,20 @@ def restore(operator):
         return operator.follow(explained(operator, "thing", "in doubt"), "garbagetruck status")
 
     site, file = operator.site, operator.site.root / "thing"
+    operator.run("garbagetruck cleanup pause -A")
     operator.run("touch /srv/uploads/thing && garbagetruck lease acquire thing --ttl 3s --cleanup file:path=thing")
-    operator.run("garbagetruck cleanup pause -A", "garbagetruck snapshot save backup")
+    operator.run("garbagetruck namespace set other")
+    operator.run("garbagetruck lease acquire second -n other --ttl 3s --cleanup file:path=second")
+    operator.run("garbagetruck snapshot save backup")
     said = restored()
-    assert "thing" in operator.follow(said, "--state in_doubt")
+    assert "thing" in operator.follow(said, "-n default --state in_doubt")
+    assert "second" in operator.follow(said, "-A --state in_doubt")
     operator.follow(said, "xargs")
     assert operator.app.resources.explain("thing").kept
     restored()
-    operator.follow(operator.until_told("--end-wait"), "--end-wait")
+    operator.follow(said := operator.until_told("-A --end-wait"), "-n other --end-wait")
+    assert file.exists()
+    operator.follow(said, "-A --end-wait")
     until_gone(file)
 
 

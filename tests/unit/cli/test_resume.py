@@ -1,7 +1,10 @@
 """What `status` and `cleanup resume` say after a restore, and the commands that they print."""
 
 import asyncio
+import os
 import re
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -29,7 +32,10 @@ async def restored(api):
 
 async def test_i9_resume_says_what_waits_and_status_how_to_end_that(restored):
     said = await output_of(restored, "cleanup resume -A --yes")
-    assert re.search(r"except:\n- cleanups in namespace default, except those of new .* ends by itself in [67]d", said)
+    assert re.search(
+        r"except:\n- .* in doubt.*\n- cleanups in namespace default, except those of new .* ends by itself in [67]d",
+        said,
+    )
     said = await output_of(restored, "status")
     assert ("--end-wait" in said, "since the cluster was founded" in said) == (False, False)
     restored.gateway.apply(at_ms=restored.gateway.clock_ms + 8 * 86_400_000)
@@ -41,9 +47,58 @@ async def test_i9_resume_says_what_waits_and_status_how_to_end_that(restored):
     assert [each.name for each in restored.gateway.machine.ready(1)] == ["old"]
 
 
-@pytest.mark.parametrize("flag", ["-A", "--release-brake"])
-async def test_end_of_wait_goes_alone(restored, flag):
-    assert "cannot be combined with -A" in await output_of(restored, f"cleanup resume --end-wait --yes {flag}", 2)
+async def test_end_of_wait_goes_alone(restored):
+    assert "cannot be combined" in await output_of(restored, "cleanup resume --end-wait --yes --release-brake", 2)
+
+
+@pytest.fixture
+async def two_restored(api):
+    """Two namespaces have a thing in doubt. A third has only a timer of a week."""
+    for name in ("a", "b"):
+        await output_of(api, f"namespace set {name}")
+        await output_of(api, f"lease acquire old-{name} -n {name} --ttl 1s --cleanup file:path={name}")
+    await output_of(api, "lease acquire timer --ttl 7d")
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 5_000)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 3_600_000)
+    state = state_of(api.gateway.machine)
+    begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
+    return api
+
+
+async def test_i9_end_of_every_wait_shows_what_goes_and_lifts_no_pause(two_restored):
+    machine, line = two_restored.gateway.machine, "cleanup resume -A --end-wait"
+    with two_restored.untouched():
+        said = await output_of(two_restored, line, 2)
+    assert all(each in said for each in ("old-a\n", "old-b\n", "b has 1 thing in doubt", "wait for tickets"))
+    for _ in range(2):
+        assert "a running program" in await output_of(two_restored, f"{line} --yes --request-id once")
+    assert (machine.in_doubt(), machine.cleanups_paused) == ({}, True)
+    assert "no namespace has a wait" in await output_of(two_restored, f"{line} --yes", None)
+
+
+async def test_i9_end_of_every_wait_is_offered_only_after_the_longest(two_restored):
+    await output_of(two_restored, "cleanup resume -A --yes")
+    for is_over in (False, True):
+        two_restored.gateway.apply(at_ms=two_restored.gateway.clock_ms + 4 * 86_400_000)
+        notices = (await fields(two_restored, "status"))["cleanup"]["held_back"]
+        assert ("-A --end-wait" in str(notices)) == is_over
+        assert [each["severity"] for each in notices] == ["warning"] * 3 + ([] if is_over else ["info"])
+
+
+@pytest.mark.long
+async def test_i14_printed_command_keeps_in_all_namespaces(two_restored):
+    command = re.search(r"keep all: (.*)", await output_of(two_restored, "status"))[1]
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    process = await asyncio.create_subprocess_shell(command, env=os.environ | {"PATH": path})
+    assert await process.wait() == 0
+    assert all(map(two_restored.gateway.machine.is_kept, ("file:/a", "file:/b")))
+
+
+async def test_printed_unhold_names_what_a_refused_program_loses(restored):
+    restored.gateway.apply(NoteRefusal(restored.gateway.clock_ms, "default", "", lost=("old",)))
+    notice = (await fields(restored, "status"))["cleanup"]["held_back"][0]
+    assert "even if a running program still uses it" in notice["description"]
+    assert "old has no lease, so it will be deleted" in (await as_printed(notice["go_on"])).stderr
 
 
 async def test_status_tells_how_to_keep_what_was_meant_to_stay(restored, monkeypatch):
