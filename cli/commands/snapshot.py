@@ -526,6 +526,7 @@ def _point(at: str | None) -> "Point":
 # -- The restore's report ----------------------------------------------------------------------------------------------
 
 REPORT = (Column("RESTORED", "what"), Column("", "value"))
+NEEDS_CREDENTIALS = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set"
 NOT_IN_REPORT = ("source", "wait_ms", "may_be_missing", "doubt", "next")
 UNIT = Path("/etc/systemd/system/garbagetruck.service")
 
@@ -537,12 +538,30 @@ def _print_restored(invocation: Invocation, fields: Fields) -> None:
         flat["wait"] = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in flat.items() if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
-        # Only `doubt` knows whether they would. The JSON keeps that clause, because releases have printed it.
-        note(fields["may_be_missing"].replace(", and their resources would be cleaned", ""), fields["doubt"])
-        for step, each in enumerate(fields["next"], start=1):
-            note(f"{step}. {each}")
+        note(*_advice(fields))
     else:
         print_done(invocation.output, fields, "data_dir", "")
+
+
+def _advice(restored: Fields) -> list[str]:
+    """What may be missing, and the numbered steps in the order of the page on disaster recovery."""
+    from garbagetruck.cluster.backup.recovery import report
+
+    missing = restored["may_be_missing"]
+    serve, look, resume, join = restored["next"]
+    steps = [serve, look, join, resume]
+    if restored["doubt"] == report.IN_DOUBT:
+        missing = report.missing_under_doubt(missing)
+        command_only = resume.rpartition("  # ")[0]
+        steps = [
+            serve,
+            join,
+            f"{command_only}  # tonight, as soon as your programs can reach the cluster",
+            f"{look.partition('; ')[0]}  # tomorrow: it shows how to settle what is in doubt",
+        ]
+        if NEEDS_CREDENTIALS in look:
+            steps[2] += f", {NEEDS_CREDENTIALS}"
+    return [missing, restored["doubt"], *(f"{number}. {each}" for number, each in enumerate(steps, start=1))]
 
 
 def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
@@ -551,7 +570,7 @@ def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]
     credentials: Fields = {name: os.environ.get(f"{ENV_PREFIX}_{name.upper()}", "") for name in CREDENTIALS}
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen
-    first = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set, " if has_tls else ""
+    first = f"{NEEDS_CREDENTIALS}, " if has_tls else ""
     serve = f"garbagetruck serve --config {quoted(str(config))} --node-data-dir {data_dir}  # it serves alone"
     wait = "after the wait that status shows" if wait_ms is None else f"{format_remaining(wait_ms)} later"
     join = f"serve --join with an empty folder and cluster.incarnation = {restored['incarnation']}"

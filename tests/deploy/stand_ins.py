@@ -161,8 +161,8 @@ class Systemd(Site):
             shutil.rmtree(self.folder / node)
 
     def type(self, command, node=None):
-        if found := re.fullmatch(r"sh production/send (?:(--\w+) )?(n\d)\.example\.com", command):
-            return self._send(*found.groups())
+        if found := re.fullmatch(r"sh production/send (?:(--\w+) )?(?:n\d\.example\.com ?)+", command):
+            return "".join(self._send(found[1], each) for each in re.findall(r"\bn\d", command))
         if command.startswith("sudo systemctl "):
             assert command == "sudo systemctl enable --now garbagetruck"
             return self._start(node)

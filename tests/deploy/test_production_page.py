@@ -174,12 +174,10 @@ def test_machines_are_restored(site, loss):
     site.boot(*lost)
 
     (incarnation,) = re.findall(r"(?m)^incarnation +(\d+)", site.follow(loss, page=RECOVERY))
-    assert lease_id in site.follow("After the restore", page=RECOVERY, part=slice(1))
+    assert lease_id in site.type("garbagetruck lease list --all-namespaces --timeout 1m")
     assert f"incarnation is {incarnation};" in site.refusal("sh production/send --join n2.example.com")
     site.type(f"sed -i 's/^incarnation = 1/incarnation = {incarnation}/' production/cluster.toml")
-    for node in THREE[1:]:
-        site.follow("After the restore", page=RECOVERY, part=slice(1, 2), n2=node)
-    site.follow("After the restore", page=RECOVERY, part=slice(2, None))
+    site.follow("After the restore", page=RECOVERY)
 
     assert len(voters(site)) == 3
     site.type(f"garbagetruck lease renew {lease_id} --token-file production/app.token")

@@ -12,6 +12,7 @@ PROTECTION_MISSING = (
     " resume cleanups."
 )
 """The quarantine does not protect these resources, because no holder renews them."""
+WAIT_FOR_LEASES = " Before you resume cleanups, wait for the longest TTL of any lease that was taken since."
 IN_DOUBT = (
     "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
     " disaster-recovery` shows how to keep what you need, and how to have the rest cleaned."
@@ -48,6 +49,16 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
     }
 
 
+def missing_under_doubt(may_be_missing: str) -> str:
+    """Reword that field for a cluster that puts things in doubt, where nothing has to precede the resume.
+
+    The field itself stays as releases have printed it.
+    """
+    leases = " Before you use --end-wait, wait for the longest TTL of any lease that was taken since."
+    protection = " Holds, keeps and forgets may be missing, too. Repeat them before you use --end-wait."
+    return may_be_missing.replace(WAIT_FOR_LEASES, leases).replace(PROTECTION_MISSING, protection)
+
+
 def _disk(source: Source) -> dict[str, Any]:
     path = str(source.folder)
     return {
@@ -79,10 +90,7 @@ def _storage(source: StoredSource) -> dict[str, Any]:
 
 def _missing_on_disk(source: Source) -> str:
     if source.is_file:
-        return (
-            f"Everything after entry {source.last_index}, at which the file was saved, is missing. Before you resume"
-            " cleanups, wait for the longest TTL of any lease that was taken since."
-        )
+        return f"Everything after entry {source.last_index}, at which the file was saved, is missing.{WAIT_FOR_LEASES}"
     missing = (
         f"Writes after entry {source.last_index} are missing, because {source.identity.node_id} never got them."
         f" It last wrote at {_time_of(source.written_s)}."

@@ -23,6 +23,7 @@ from tests.programs import program
 from tests.support.waiting import until
 
 RECOVERY = "docs/operations/disaster-recovery.md"
+WHEN_TO_RESUME = "tonight, as soon as your programs can reach the cluster"
 LOST_S = 5
 GRACE_S = 10
 NAMESPACES = {"python": "default", "node": "default", "render": "render"}
@@ -42,6 +43,14 @@ class Production(Systemd):
     def __init__(self, folder, to_database):
         super().__init__(folder, f"truck@{to_database.address}")
         self.to_database = to_database
+        self.recovery_commands = []
+        """What was typed from the page on disaster recovery."""
+
+    def follow(self, heading, *, page=None, part=slice(None), **renamed):
+        if page == RECOVERY:
+            section = [block for block in blocks(page) if block.heading == heading][part]
+            self.recovery_commands += [each for block in section for each in block.commands]
+        return super().follow(heading, page=page, part=part, **renamed)
 
     def launch(self, node, arguments, variables):
         return super().launch(node, arguments, variables | STEADY)
@@ -95,13 +104,13 @@ def restore(site, lost_from, source="Every disk is gone"):
     site.wipe(*site.founders)
     print(report := site.follow(source, page=RECOVERY))
     assert int(re.search(r"(?m)^from last index +(\d+)", report)[1]) <= lost_from, "the cut lost no write"
-    site.follow("After the restore", page=RECOVERY, part=slice(1))
+    assert WHEN_TO_RESUME in report
+    assert "before you resume" not in report.lower()
     incarnation, config = re.search(r"(?m)^incarnation +(\d+)", report)[1], site.operator / "cluster.toml"
     config.write_text(config.read_text().replace("incarnation = 1", f"incarnation = {incarnation}"))
-    for node in site.founders[1:]:
-        site.follow("After the restore", page=RECOVERY, part=slice(1, 2), n2=node)
+    site.follow("After the restore", page=RECOVERY, part=slice(1))
     resumed_s = time.monotonic()
-    print(site.follow("After the restore", page=RECOVERY, part=slice(2, 3)))
+    print(site.follow("After the restore", page=RECOVERY, part=slice(1, None)))
     return resumed_s
 
 
