@@ -323,6 +323,7 @@ BY_REASON: Mapping[str, type[GarbageTruckError]] = MappingProxyType(
         "MEMBER_NOT_FOUND": MemberNotFound,
         "LEASE_ENDED": LeaseEnded,
         "SESSION_ENDED": SessionEnded,
+        "SESSION_NOT_SILENT": PreconditionFailed,
         "RESOURCE_BEING_CLEANED": ResourceBeingCleaned,
         "RESOURCE_IN_USE": ResourceInUse,
         "CLEANUP_CONFLICT": CleanupConflict,

@@ -81,7 +81,7 @@ def test_i18_only_the_killed_program_loses_its_folder(host):
     host.type(f"leader transfer --to {host.other_follower}")
     killed.kill()
     said = host.type(close)
-    assert dict(re.findall(r"(?m)^spared (\w+): .* is (\w+)", said)) == {busy: "connected", back: "connected"}
+    assert dict(re.findall(r"(?m)^spared (\w+): .*? is (\w+)", said)) == {busy: "connected", back: "connected"}
     assert f"closed {dead}" in said
     until(lambda: not dead_work.exists())
     for each in (busy_work, back_work):

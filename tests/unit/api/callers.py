@@ -76,7 +76,7 @@ ALLOWED = {
     "viewer client operator admin stranger": "InspectTargets",
     "client admin": f"Acquire BatchAcquire CheckAcquires OpenSession FindFolder FindOwner Keep HandOver EndTicket "
     f"{RENEWALS}",
-    "client operator admin": "Release BatchRelease CloseSession Hold Unhold",
+    "client operator admin": "Release BatchRelease CloseSession CloseSilentSession Hold Unhold",
     "operator admin": "Forget Retry Discard Settle BatchSettle Pause Resume CloseBreaker TransferLeadership "
     "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants",
     "admin": "AcceptStores BoundStories SetFleetBrake AddMember RemoveMember SetLimits Set Delete",

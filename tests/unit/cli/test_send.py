@@ -233,3 +233,25 @@ async def test_warning_of_an_older_node_is_no_silent_success(api, root, tmp_path
 def test_cluster_that_does_not_answer_is_no_silent_success(tmp_path):
     (tmp_path / "status.json").touch()
     assert run_send(tmp_path, "today")[0] == CANNOT_TELL
+
+
+@pytest.mark.parametrize(("members", "added"), [("n1", ["n2", "n3"]), ("n2", [])])
+def test_machines_join_in_turn_until_one_fails(tmp_path, members, added):
+    cluster_answers = f"""case $* in
+        *"member list"*) echo {members} ;;
+        *"member add"*) echo "$5" ;;
+        *status*) echo '"incarnation": 2, "warnings": []' ;;
+    esac"""
+    for name, command in (STAND_INS | {"garbagetruck": cluster_answers}).items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{command}\n")
+        (tmp_path / name).chmod(0o755)
+    for node in ("n2", "n3"):
+        (tmp_path / node).mkdir()
+        (tmp_path / node / "install").write_text(f"node={node}\n")
+        (tmp_path / node / "node.toml").write_text("incarnation = 2\n")
+    (tmp_path / "machines").write_text("n2\nn3\n")
+    (tmp_path / "operator.env").touch()
+    (tmp_path / "send").write_bytes(script_of("today"))
+    words, variables = ["sh", "send", "--join", "n2", "n3"], {"PATH": f"{tmp_path}:{os.defpath}"}
+    ran = subprocess.run(words, cwd=tmp_path, env=variables, input="", capture_output=True, text=True, check=False)
+    assert (ran.stdout.split(), ran.returncode == 0) == (added, bool(added))
