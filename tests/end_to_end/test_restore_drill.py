@@ -131,9 +131,8 @@ def test_i14_no_kept_file_is_deleted(tmp_path, node_project, source, keeps, choi
         until_gone(work.scratch(), time.monotonic(), 120, "what fell due after the things in doubt")
         checker.check()
         assert (checker.faults, all(each.exists() for each in unleased)) == (set(), True)
-        in_doubt = int(re.search(r"default has ([\d,]+) things in doubt", status := site.status())[1].replace(",", ""))
+        in_doubt = int(re.search(r"2 namespaces have ([\d,]+) things", status := site.status())[1].replace(",", ""))
         assert in_doubt == site.highest("garbagetruck_resources_in_doubt") > keeps // 4
-        assert "2 namespaces have" in status
         assert not re.search("(-A|-n default) --end-wait", status)
 
         work.replace_lost_ticket()
