@@ -21,7 +21,7 @@ class End(StrEnum):
     """An operator said that the target is gone."""
     KEPT = "kept"
     ABANDONED = "abandoned"
-    """An operator discarded, abandoned or forgot it. The target may still exist."""
+    """An operator or `when_absent` discarded, abandoned or forgot it. The target may still exist."""
     UNREPORTED = "unreported"
     """Deleted or already gone: an earlier attempt may have deleted it, or a member was too old to record which."""
 

@@ -253,6 +253,8 @@ class Features:
     """The state records when the cluster was founded, and which roots an earlier one had: see `reused_roots`."""
     silent_closes = Since(12)
     """A session can be closed on condition that its holder is silent: see `overdue.refuse_unless_silent`."""
+    absent_hosts = Since(12)
+    """The state records since when a host has no worker, and the leader may give it up: see `absent_hosts`."""
     row_batches = Since(12)
     """A claim may commit rows in batches, and a hold can stop it: see `row_batches`."""
     scale_ins = Since(12)

@@ -133,6 +133,8 @@ FORMS = (
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
     Form(131, 11, op.PostponeCleanup, "is_locked"),
     Form(85, 8, op.KeepCleanup, "because"),
+    Form(150, 12, op.NoteAbsentHost, "is_absent"),
+    Form(151, 12, op.DiscardAbsent, "reason"),
     Form(42, 1, op.SettleCleanup, "resource", verdict=OperatorVerdict.RETRY, reason="", short=True),
     Form(43, 1, op.SettleCleanup, "reason", verdict=OperatorVerdict.DISCARD, short=True),
     Form(46, 5, op.SettleCleanup, "revision"),

@@ -15,6 +15,7 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import (
+    absent_hosts,
     brakes,
     breakers,
     cleanups,
@@ -247,6 +248,8 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.PostponeCleanup: _with_resource(cleanups.postpone),
     operations.KeepCleanup: _with_resource(cleanups.keep),
     operations.SettleCleanup: _with_resource(cleanups.settle),
+    operations.NoteAbsentHost: absent_hosts.note,
+    operations.DiscardAbsent: _with_resource(absent_hosts.discard),
     operations.PauseCleanups: namespaces.pause,
     operations.ResumeCleanups: namespaces.resume,
     operations.SetNamespace: namespaces.set_namespace,

@@ -1250,6 +1250,18 @@ class ReusedRoot(Record, frozen=True):
     """The path of the file that an operator removes to let all cleanups go on."""
 
 
+HostKey = tuple[str, str]
+"""A `per_host` handler, and the id of one of its hosts."""
+
+
+class AbsentHost(Record, frozen=True):
+    """A host that has resources and no worker: see `absent_hosts`. Feature level 12."""
+
+    handler: str
+    host: str
+    since_ms: int
+
+
 class FoundingTime(Record, frozen=True):
     """The first time of day in a cluster's log. No temporary name was drawn before it. Feature level 12."""
 

@@ -524,6 +524,24 @@ class NoteReusedRoot(Entry, frozen=True):
     is_reused: bool
 
 
+class NoteAbsentHost(Entry, frozen=True):
+    """Record that a host has no worker from now on, or drop that record."""
+
+    handler: str
+    host: str
+    is_absent: bool
+
+
+class DiscardAbsent(Entry, frozen=True):
+    """Give up a resource, if its host has had no worker for `absent_ms_max`."""
+
+    namespace: str
+    resource: str
+    generation: int
+    absent_ms_max: int
+    reason: str
+
+
 class SetFleetBrake(OnCluster, frozen=True):
     """Make the fleet's brake, or change its settings."""
 
@@ -646,6 +664,8 @@ LeadersOperation = (
     | OpenBreaker
     | NoteRootConflict
     | NoteReusedRoot
+    | NoteAbsentHost
+    | DiscardAbsent
 )
 """What a leader's node proposes by itself."""
 

@@ -16,6 +16,7 @@ from typing import Generic, NamedTuple, TypeVar
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import (
+    absent_hosts,
     brake_scopes,
     brake_status,
     brakes,
@@ -43,6 +44,7 @@ from garbagetruck.cluster.machine.keeps import KeepFacts
 from garbagetruck.cluster.machine.leases import find_lease, find_session, view_ended_lease, view_lease, view_session
 from garbagetruck.cluster.machine.model import (
     LONG_MS,
+    AbsentHost,
     AnswerKind,
     BatchProgress,
     Bounds,
@@ -58,6 +60,7 @@ from garbagetruck.cluster.machine.model import (
     HandlerAnswer,
     HandlerStores,
     IdleLoss,
+    HostKey,
     Labels,
     Lease,
     MemberRecord,
@@ -726,6 +729,15 @@ class Queries:
     def reused_roots(self) -> list[str]:
         """The progress files of the roots that an earlier cluster with the same id has cleaned."""
         return list(self._state.reused_roots)
+
+    def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
+        """The hosts that are recorded as having no worker."""
+        return self._state.absent_hosts.rows
+
+    def may_discard(self, key: ResourceKey, absent_ms_max: int, clock_ms: int) -> bool:
+        """Whether the resource may be given up because its host is absent."""
+        resource = self._state.resources.get(key)
+        return resource is not None and absent_hosts.may_discard(self._state, resource, absent_ms_max, clock_ms)
 
     def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
         """Whether the resource has no other lease, no hold, no keep, and no holder that may still take it back."""

@@ -70,6 +70,8 @@ def begin_incarnation(state: State, succession: Succession) -> None:
         state.digest_notes.pop(index)
     for root_id in list(state.root_conflicts):
         state.root_conflicts.pop(root_id)
+    for host in list(state.absent_hosts):  # it may have come back after the backup
+        state.absent_hosts.pop(host)
     for member in succession.members:
         state.members.put(member.id, member)
     lose_time_of_day(state)

@@ -48,6 +48,7 @@ from garbagetruck.cluster.machine.model import (
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
     UNRENEWED,
+    AbsentHost,
     AnswerKind,
     Arrival,
     AwaitedHold,
@@ -395,6 +396,7 @@ class State:
         self.idle_losses = Table(digest, 123, IdleLoss, lambda each: (each.namespace, each.holder))
         """In order of time."""
         self.brake_reviews = Table(digest, 124, BrakeReview, lambda each: each.scope)
+        self.absent_hosts = Table(digest, 135, AbsentHost, lambda each: (each.handler, each.host))
 
     def tables(self) -> dict[str, BaseTable]:
         """All tables by name, in the order of their declaration."""

@@ -33,12 +33,14 @@ from garbagetruck.cluster.machine.operations import (
     CloseSession,
     CreateCluster,
     DeleteNamespace,
+    DiscardAbsent,
     EnterEpoch,
     ForgetResource,
     KeepChronicles,
     KeepCleanup,
     KeepTarget,
     NameIncarnation,
+    NoteAbsentHost,
     NoteDigest,
     NoteRefusal,
     NoteReusedRoot,
@@ -142,6 +144,8 @@ WEIGHTS = {
     "record_stores": 1,
     "note_root_conflict": 1,
     "note_reused_root": 1,
+    "note_absent_host": 1,
+    "discard_absent": 1,
     "set_fleet_brake": 1,
 }
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
@@ -478,6 +482,13 @@ class Walker:
 
     def note_reused_root(self) -> Operation:
         return NoteReusedRoot("/a/progress", is_reused=self.rng.random() < 0.1)
+
+    def note_absent_host(self) -> Operation:
+        return NoteAbsentHost("scratch", "a", is_absent=self.rng.random() < 0.8)
+
+    def discard_absent(self) -> Operation:
+        namespace, name, seen = self.some_resource(*ResourceState)
+        return DiscardAbsent(namespace, name, seen.generation if seen is not None else 1, 1_000, "no worker")
 
     def set_fleet_brake(self) -> Operation:
         settings = FleetSettings(enabled=self.rng.random() < 0.8, holders_min=2, share=0.3)
