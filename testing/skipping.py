@@ -157,6 +157,7 @@ class Skip:
         stops = [end_ms]
         if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
             stops.append(max(deadline_ms, now_ms + 1))
+        stops += [each for each in self._node.executor.absences.deadlines_ms() if each <= end_ms + ROUNDING_MS]
         if self._machine.ready_counts():
             stops += [min(now_ms + wait_ms, end_ms), end_ms - LAST_LOOK_MS]
         return min((each for each in stops if each > now_ms), default=None)
@@ -175,12 +176,13 @@ class Skip:
 
     async def _wait_for_workers(self) -> None:
         executor, waiting = self._node.executor, self._machine.ready_counts()
+        needed = {*waiting, *filter(executor.absences.discards, self._own_workers)}
 
         def unattended() -> set[str]:
             return {each.name for each in executor.listing.facts() if each.waiting_for_worker}
 
         def unconnected() -> list[str]:
-            return [each for each in self._own_workers if each in waiting and not executor.roster.hosts(each)]
+            return [each for each in self._own_workers if each in needed and not executor.roster.hosts(each)]
 
         if not await _becomes_true(lambda: not unconnected(), OWN_WORKER_S_MAX):
             raise ClusterError(

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.access.grants import ALL, LEASE, OPERATE, ROLES, Grant, Grants, GrantsError, parse_grants
-from garbagetruck.cluster.api import errors, tickets
+from garbagetruck.cluster.api import errors, tickets, worker
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_count
@@ -36,7 +36,7 @@ from garbagetruck.cluster.machine.validation import (
     PARAMETERS_MAX,
     RESOURCE_BYTES_MAX,
 )
-from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, session_pb2, temporary_pb2
+from garbagetruck.v1 import access_pb2, cleanup_spec_pb2, lease_pb2, session_pb2, temporary_pb2, worker_pb2
 
 LEASES_PER_SLICE = 250
 COMPARISONS_PER_SLICE = 5_000
@@ -69,6 +69,8 @@ async def authorize(call: Call, request: Any) -> None:
             signs = (*_signs_by_name(call, request), *_signs_by_grant(call, request))
             for sign in [call.node.signs.add(each) for each in signs]:
                 await recorded(call, sign)
+        elif isinstance(request, worker_pb2.PollRequest):
+            await worker.note_refused(call, request)
         raise
     if not passes_limits(call, request):
         rights.need_rate()

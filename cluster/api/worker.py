@@ -28,7 +28,11 @@ _TASK_ID = re.compile(r"[!-~]{1,64}")
 
 async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollResponse:
     _check_offer(call, request)
-    _need_handler(call, request)
+    try:
+        _need_handler(call, request)
+    except errors.CallError:
+        await note_refused(call, request)
+        raise
     grant = call.rights.sight
     response: worker_pb2.PollResponse = await _ask_leader(call, request)
     if call.rights.enforced and response.tasks:  # the grant may have changed while the Poll waited
@@ -37,6 +41,16 @@ async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollRe
         if call.rights.sight != grant:
             return worker_pb2.PollResponse()
     return response
+
+
+async def note_refused(call: Call, request: worker_pb2.PollRequest) -> None:
+    """Tell the leader that a refused worker's host still exists, so that `when_absent` does not give it up (I12).
+
+    The message is a Poll without a worker, which gets no tasks. A stranger who knows a host's id can only keep that
+    host's resources on record.
+    """
+    if (request.handler, request.host) in call.node.machine.absent_hosts():
+        await _ask_leader(call, worker_pb2.PollRequest(handler=request.handler, host=request.host))
 
 
 async def begin(call: Call, request: worker_pb2.BeginRequest) -> worker_pb2.BeginResponse:

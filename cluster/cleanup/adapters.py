@@ -55,8 +55,18 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSetti
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import BatchProgress, CleanupSpec, Resource, ResourceKey, StoreRecord
+from garbagetruck.cluster.machine.model import (
+    AbsentHost,
+    BatchProgress,
+    CleanupSpec,
+    HostKey,
+    Resource,
+    ResourceKey,
+    ResourceState,
+    StoreRecord,
+)
 from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.queries import Page
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
@@ -285,6 +295,18 @@ class NodeLedger(Ledger, ApplyListener):
     @override
     def is_kept(self, target: str) -> bool:
         return self._machine.is_kept(target)
+
+    @override
+    def resources(self, after: int, limit: int) -> Page[Resource]:
+        return self._machine.cleanups(None, list(ResourceState), after, limit)
+
+    @override
+    def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
+        return self._machine.absent_hosts()
+
+    @override
+    def may_discard(self, key: ResourceKey, absent_ms_max: int) -> bool:
+        return self._machine.may_discard(key, absent_ms_max, self.clock_ms())
 
     @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:

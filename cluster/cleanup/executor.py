@@ -35,6 +35,7 @@ from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Slots, Turns
+from garbagetruck.cluster.cleanup.workers.absences import AbsenceWatch
 from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster
@@ -124,10 +125,12 @@ class CleanupExecutor:
         self._paces: dict[str, Pace] = {}
         """Of the handlers that gather their calls, and so gain by larger batches than their slots allow."""
         self.roster = Roster(registry, self._wake)
+        self.absences = AbsenceWatch(ledger, registry, self.roster)
         self._dispatcher = Dispatcher(
             ledger=ledger,
             registry=registry,
             roster=self.roster,
+            absences=self.absences,
             observe_timeout_s=settings.observe_timeout_ms / 1_000,
             monotonic_ns=monotonic_ns,
         )
@@ -179,6 +182,8 @@ class CleanupExecutor:
         _ = self._spawn(leadership.loops, self._dispatch(leadership))
         _ = self._spawn(leadership.loops, self._listen(leadership))
         _ = self._spawn(leadership.loops, self._patrol(leadership))
+        self.absences.started_leading()
+        _ = self._spawn(leadership.loops, self.absences.run())
         self.roster.open(f"{epoch:x}-{self._monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
@@ -217,6 +222,7 @@ class CleanupExecutor:
             self._dispatcher.patrol()
             self._fill(leadership)
             if not self._busy and not leadership.opening:
+                await self.absences.make_round(pause_s=0)
                 return
             if leadership.batches:
                 await asyncio.wait(leadership.batches)
@@ -244,6 +250,7 @@ class CleanupExecutor:
                 if not isinstance(each.handler, WorkerHandler)
             }
         )
+        self.absences.read_handlers()
         self._rates.set_rates({name: each.settings.rate for name, each in found.items()})
         self._paces = {
             name: Pace(QUICK_S)

@@ -29,6 +29,10 @@ class HandlerList:
         """Of each handler that is registered or that cleanups wait for, by name."""
         return tuple(map(self._facts, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
 
+    def discarding(self) -> tuple[str, ...]:
+        """The handlers whose waits for a worker need no operator, by name."""
+        return tuple(sorted(filter(self.dispatcher.discards_unattended, self.registry.names)))
+
     def response(self, host: str = "") -> cleanup_pb2.ListHandlersResponse:
         if host:
             found = ((name, self.roster.hosts(name).get(host, ())) for name in self.registry.names)

@@ -10,17 +10,22 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import BatchProgress, Resource, ResourceKey
+from garbagetruck.cluster.machine.model import AbsentHost, BatchProgress, HostKey, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
+    DiscardAbsent,
     KeepCleanup,
+    NoteAbsentHost,
     OpenBreaker,
     PostponeCleanup,
     ReportCleanup,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.queries import Page
 
-CleanupOperation = ClaimCleanup | ReportCleanup | PostponeCleanup | KeepCleanup | OpenBreaker
+CleanupOperation = (
+    ClaimCleanup | ReportCleanup | PostponeCleanup | KeepCleanup | OpenBreaker | NoteAbsentHost | DiscardAbsent
+)
 
 
 class ProposalError(Exception):
@@ -85,6 +90,15 @@ class Ledger(Protocol):
 
     def may_continue(self, key: ResourceKey, token: int) -> bool:
         """Whether the claim `token` may commit a further batch of rows: no pause, hold or verdict has come since."""
+
+    def resources(self, after: int, limit: int) -> Page[Resource]:
+        """The resources of all namespaces whose generation is above `after`, oldest first."""
+
+    def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
+        """The hosts that are recorded as having no worker: see `machine/absent_hosts.py`."""
+
+    def may_discard(self, key: ResourceKey, absent_ms_max: int) -> bool:
+        """Whether the resource may be given up now, because its host has been absent for this long."""
 
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         """Apply the operations in order, one outcome each, preferably in one batch.

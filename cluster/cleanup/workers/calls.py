@@ -100,6 +100,8 @@ class NodeWorkerCalls(WorkerCalls):
         roster = self._executor.roster
         match request:
             case worker_pb2.PollRequest():
+                if request.host:
+                    await self._note_heard(request)
                 return await roster.poll(request, grant, min(POLL_S_MAX, timeout_s * POLL_SHARE))
             case worker_pb2.BeginRequest():
                 return roster.begin(request, grant)
@@ -107,6 +109,12 @@ class NodeWorkerCalls(WorkerCalls):
                 return await self._take_answers(request, grant)
             case _:
                 return self._executor.listing.response(getattr(request, "host", ""))
+
+    async def _note_heard(self, request: worker_pb2.PollRequest) -> None:
+        try:
+            await self._executor.absences.note_heard((request.handler, request.host))
+        except ProposalError as error:
+            raise NoLeader(f"the return of the host could not be recorded: {error}") from error
 
     async def _take_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
         roster = self._executor.roster

@@ -6,7 +6,8 @@ Invariants:
 - Attempts are bounded by their workers' concurrency and pace, and use none of the executor's slots. They are sent ahead
   only while half of the handler's room is free, and no worker could start them at once. So a worker or a host that
   hangs delays no other.
-- A cleanup that has been due for `absent_max` without a worker becomes a dead letter (I4).
+- A cleanup that has been due for `absent_max` without a worker becomes a dead letter (I4), unless `absences.py` is
+  going to discard it.
 
 Must not know: what an attempt does, what a task is.
 """
@@ -23,18 +24,20 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.workers.absences import AbsenceWatch
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment, NoWorker, StandIn
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker
+from garbagetruck.cluster.cleanup.workers.roster import SETTLE_MS_MAX, Roster, Worker
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
+from garbagetruck.cluster.machine.absent_hosts import only_host
 from garbagetruck.cluster.machine.model import Resource
 
 PATROL_EVERY_S = 1.0
 PATROL_HOSTS_MAX = 100
 """How many hosts one patrol examines for overdue cleanups. The next patrol goes on from there."""
-SETTLE_MS_MAX = 30_000
-"""How long a leader sees overdue cleanups without a worker before it gives up. Workers reconnect to it meanwhile."""
+PASSED_OVER_MAX = 100
+"""How many cleanups that are about to be discarded a patrol reads, to find one that needs an operator."""
 WITHOUT_WORKER_MAX = 16
 """Attempts at once that only postpone or give up."""
 NOT_COVERED = "no available worker has a grant that covers it"
@@ -69,12 +72,14 @@ class Dispatcher:
         ledger: Ledger,
         registry: HandlerRegistry,
         roster: Roster,
+        absences: AbsenceWatch,
         observe_timeout_s: float,
         monotonic_ns: Callable[[], int],
     ) -> None:
         self._ledger = ledger
         self._registry = registry
         self._roster = roster
+        self._absences = absences
         self._observe_timeout_s = observe_timeout_s
         self._monotonic_ns = monotonic_ns
         self._running: Counter[tuple[str, str]] = Counter()
@@ -108,6 +113,20 @@ class Dispatcher:
         )
         return self._ledger.waiting_counts().get(handler, 0) - attended
 
+    def discards_unattended(self, handler: str) -> bool:
+        """Whether the handler's waits for a worker end by themselves, through `when_absent`.
+
+        They do not if a connected worker cannot take its host's cleanups, for example because of its grant.
+        """
+        if not (self._absences.discards(handler) and self._ledger.features().absent_hosts):
+            return False
+        return all(
+            self._is_attended(Line(handler, host, namespace))
+            for host in self._roster.hosts(handler)
+            for namespace, number in self._ledger.waiting_by_namespace(handler, host).items()
+            if number
+        )
+
     def patrol(self) -> bool:
         """Examine some hosts for cleanups that have waited too long. Return whether any are known."""
         if not self._unexamined:
@@ -120,7 +139,7 @@ class Dispatcher:
             from_ns = self._monotonic_ns() + min(absent_ms_max, SETTLE_MS_MAX) * NS_PER_MS
             for namespace, waiting in self._ledger.waiting(handler, host).items():
                 line = Line(handler, host, namespace)
-                if not self._is_attended(line) and any(self._overdue_of(waiting, absent_ms_max)):
+                if not self._is_attended(line) and any(self._overdue_of(line, waiting, absent_ms_max)):
                     self._overdue.setdefault(line, from_ns)
         return bool(self._overdue)
 
@@ -181,7 +200,7 @@ class Dispatcher:
     def _for_giving_up(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
         absent_ms_max = self._absent_ms_max(line.handler, line.host) or 0
         waiting = self._ledger.waiting(line.handler, line.host).get(line.namespace, iter(()))
-        overdue = self._overdue_of(waiting, absent_ms_max)
+        overdue = self._overdue_of(line, waiting, absent_ms_max)
         if self._is_attended(line) or (first := next(overdue, None)) is None:
             del self._overdue[line]
             return
@@ -212,9 +231,16 @@ class Dispatcher:
             return registered.handler.absent_ms_max
         return 0 if host else None
 
-    def _overdue_of(self, waiting: Iterator[Resource], absent_ms_max: int) -> Iterator[Resource]:
+    def _overdue_of(self, line: Line, waiting: Iterator[Resource], absent_ms_max: int) -> Iterator[Resource]:
+        """Those of a line's cleanups that become dead letters unless a worker attends to them."""
         due_before_ms = self._ledger.clock_ms() - absent_ms_max
-        return itertools.takewhile(lambda each: each.due_ms <= due_before_ms, waiting)
+        overdue = itertools.takewhile(lambda each: each.due_ms <= due_before_ms, waiting)
+        is_host_absent = bool(line.host) and line.host not in self._roster.hosts(line.handler)
+        if not (is_host_absent and self._absences.discards(line.handler)):
+            return overdue
+        if not self._absences.is_gone((line.handler, line.host)):
+            return iter(())
+        return (each for each in itertools.islice(overdue, PASSED_OVER_MAX) if only_host(each) is None)
 
 
 def _match(resource: Resource, registered: Registered, stand_in: StandIn, release: Callable[[], None]) -> Match:

@@ -14,12 +14,14 @@ from typing_extensions import override
 from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, check_keys
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError, Store
-from garbagetruck.cluster.handlers.settings import read_duration_ms, read_options
+from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
 
 PATH_BYTES_MAX = 2_048
 ABSENT_MS_MIN = 1_000
 ABSENT_MS_MAX = 365 * 24 * 3_600_000
+DEAD_LETTER = "dead_letter"
+DISCARD = "discard"
 
 
 class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -27,6 +29,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
     per_host: bool = False
     absent_max: str = "7d"
+    when_absent: str = DEAD_LETTER
     may_keep: bool = False
 
 
@@ -37,8 +40,10 @@ class WorkerHandler(Handler):
 
     def __init__(self, options: Mapping[str, object], name: str) -> None:
         read = read_options(name, options, WorkerOptions)
+        _check_when_absent(name, read)
         self.per_host = read.per_host
         self.absent_ms_max = read_duration_ms(name, "absent_max", read.absent_max, ABSENT_MS_MIN, ABSENT_MS_MAX)
+        self.discards_when_absent = read.when_absent == DISCARD
         self._may_keep = read.may_keep
         self._name = name
         self._stores = (Store("", "a worker on each host" if read.per_host else "any worker"),)
@@ -68,6 +73,16 @@ class WorkerHandler(Handler):
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         raise AssertionError("only a worker cleans")
+
+
+def _check_when_absent(name: str, options: WorkerOptions) -> None:
+    if options.when_absent not in (DEAD_LETTER, DISCARD):
+        remedy = f'write "{DISCARD}", or "{DEAD_LETTER}", which is the default'
+        raise HandlerSettingsError(name, "when_absent", f"is {options.when_absent!r}", remedy)
+    if options.when_absent == DISCARD and not options.per_host:
+        problem = f'"{DISCARD}" needs `per_host = true`, because a shared store outlives its workers'
+        remedy = "remove `when_absent`, or set `per_host` if each worker cleans its own host"
+        raise HandlerSettingsError(name, "when_absent", problem, remedy)
 
 
 def _checked_path(parameters: Mapping[str, str]) -> str:

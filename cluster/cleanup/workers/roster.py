@@ -32,6 +32,8 @@ from garbagetruck.v1 import worker_pb2
 WORKERS_MAX = 2_000
 ABSENT_AFTER_S = 3.0
 """A worker without a Poll for this long is absent."""
+SETTLE_MS_MAX = 30_000
+"""How long a leader lets workers reconnect to it, before it gives up any of their cleanups."""
 CONTESTED_S = 10.0
 """A host gets no tasks for this long after another machine has offered its id."""
 OVERTAKEN_S = 2.0

@@ -7,9 +7,10 @@ from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import BatchProgress, Resource, ResourceKey
+from garbagetruck.cluster.machine.model import AbsentHost, BatchProgress, HostKey, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import Operation
 from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.queries import Page
 from tests.support.machine_driver import MachineDriver
 
 
@@ -92,6 +93,18 @@ class MachineLedger(Ledger):
     @override
     def is_kept(self, target: str) -> bool:
         return self.driver.machine.is_kept(target)
+
+    @override
+    def resources(self, after: int, limit: int) -> Page[Resource]:
+        return self.driver.machine.cleanups(None, list(ResourceState), after, limit)
+
+    @override
+    def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
+        return self.driver.machine.absent_hosts()
+
+    @override
+    def may_discard(self, key: ResourceKey, absent_ms_max: int) -> bool:
+        return self.driver.machine.may_discard(key, absent_ms_max, self.clock_ms())
 
     @override
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:

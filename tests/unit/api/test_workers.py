@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from garbagetruck.cluster.access.grants import GrantsError, Mode, parse_grants
+from garbagetruck.cluster.machine.operations import NoteAbsentHost
 from garbagetruck.v1 import cleanup_pb2, worker_pb2
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, grant
@@ -46,6 +47,14 @@ def test_worker_grant_must_name_what_it_covers():
 async def test_poll_reaches_the_leader_only_within_the_grant(api, name, offer, reason):
     assert await Caller(api.channel, name).reason("Poll", **POLL | offer) == reason
     assert [each.name for _, each in api.workers.asked] == ([name] if reason == "OK" else [])
+
+
+@pytest.mark.parametrize("name", ["carts", "app", "host-a", "unknown"])
+async def test_i12_leader_hears_of_a_refused_worker_of_an_absent_host(api, name):
+    api.gateway.apply(NoteAbsentHost("scratch", HOST_B, is_absent=True))
+    offer = {"handler": "scratch", "host": HOST_B, "machine": "m"}
+    assert await Caller(api.channel, name).reason("Poll", **POLL | offer) in ("PERMISSION_DENIED", "UNAUTHENTICATED")
+    assert [each for each, _ in api.workers.asked] == [worker_pb2.PollRequest(handler="scratch", host=HOST_B)]
 
 
 async def test_grant_that_changed_during_a_poll_gets_no_tasks(api, tmp_path):

@@ -135,12 +135,13 @@ class Hand:
 
 
 @asynccontextmanager
-async def workplace(absent_max="7d", driver=None, **limits):
+async def workplace(absent_max="7d", driver=None, when_absent="dead_letter", **limits):
+    options = {"carts": {}, "scratch": {"per_host": True, "when_absent": when_absent}}
     registry = HandlerRegistry(
         [
             Registered(
                 HandlerSettings(name=name, kind="worker", options={}, **limits),
-                WorkerHandler({"per_host": name == "scratch", "absent_max": absent_max}, name),
+                WorkerHandler(options[name] | {"absent_max": absent_max}, name),
             )
             for name in ("carts", "scratch")
         ]

@@ -1,0 +1,167 @@
+"""The leader's side of `when_absent = "discard"`: records which hosts are absent, and gives up their resources.
+
+No index lists a host's timers, tickets and dead letters. So while a handler has this option, the leader reads all
+resources in rounds, one page each second. `machine/absent_hosts.py` decides which of them may go.
+
+Invariants:
+
+- An absence begins when the leader notices it, and is never dated back.
+- Any Poll ends its host's absence, even a refused one (I12). That is committed before the Poll is answered, whatever
+  options this leader has, so that no later leader counts on from the old record.
+- A new leader discards nothing until workers have had time to reconnect.
+"""
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+
+import structlog
+
+from garbagetruck.base.batching import batched
+from garbagetruck.base.durations import format_duration
+from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.cleanup.workers.roster import SETTLE_MS_MAX, Roster
+from garbagetruck.cluster.machine.model import HostKey, Resource
+from garbagetruck.cluster.machine.operations import DiscardAbsent, NoteAbsentHost
+from garbagetruck.cluster.machine.outcomes import Refused
+
+PAGE_EVERY_S = 1.0
+RESOURCES_PER_PAGE = 1_000
+OPERATIONS_PER_PROPOSAL_MAX = 100
+
+_log = structlog.get_logger(__name__)
+
+
+class AbsenceWatch:
+    """Watches the hosts of the handlers that discard. Runs on the executor's loop."""
+
+    def __init__(self, ledger: Ledger, registry: HandlerRegistry, roster: Roster) -> None:
+        self._ledger = ledger
+        self._registry = registry
+        self._roster = roster
+        self._absent_ms_max: dict[str, int] = {}
+        """The `absent_max` of each handler that discards."""
+        self._handlers_changed = asyncio.Event()
+        self._leads_since_ms = 0
+
+    def read_handlers(self) -> None:
+        """Take over the options of the registry's handlers."""
+        self._absent_ms_max = {
+            each.settings.name: each.handler.absent_ms_max
+            for each in self._registry.handlers
+            if isinstance(each.handler, WorkerHandler) and each.handler.discards_when_absent
+        }
+        self._handlers_changed.set()
+
+    def started_leading(self) -> None:
+        self._leads_since_ms = self._ledger.clock_ms()
+
+    def discards(self, handler: str) -> bool:
+        """Whether the handler has `when_absent = "discard"`."""
+        return handler in self._absent_ms_max
+
+    def is_gone(self, key: HostKey) -> bool:
+        """Whether a host of a handler that discards has been absent for `absent_max`."""
+        gone_ms = self._gone_ms(key)
+        return gone_ms is not None and gone_ms <= self._ledger.clock_ms() and not self._is_connected(key)
+
+    def deadlines_ms(self) -> list[int]:
+        """The cluster times from which the absent hosts count as gone."""
+        times_ms = map(self._gone_ms, self._ledger.absent_hosts())
+        return [each for each in times_ms if each is not None]
+
+    async def note_heard(self, key: HostKey) -> None:
+        """End the absence of a host whose worker has called. Raises `ProposalError`."""
+        if key in self._ledger.absent_hosts():
+            await self._record([key], is_absent=False)
+
+    async def run(self) -> None:
+        """Make rounds until it is cancelled. It rests while there is nothing to watch."""
+        while True:
+            self._handlers_changed.clear()
+            if self._has_work():
+                await asyncio.sleep(PAGE_EVERY_S)
+                await self.make_round(pause_s=PAGE_EVERY_S)
+            else:
+                await self._handlers_changed.wait()
+
+    async def make_round(self, *, pause_s: float) -> None:
+        """Examine every resource once, with a pause between two pages. Drop the records that no resource needs."""
+        if not (self._has_work() and self._ledger.features().absent_hosts):
+            return
+        unneeded = set(self._ledger.absent_hosts())
+        for resources in self._pages():
+            hosts = self._hosts_of(resources)
+            unneeded -= hosts
+            with suppress(ProposalError):  # the next round tries again
+                await self._update_records(hosts)
+                await self._discard(resources)
+            if len(resources) == RESOURCES_PER_PAGE:
+                await asyncio.sleep(pause_s)
+        with suppress(ProposalError):
+            await self._record(unneeded, is_absent=False)
+
+    def _has_work(self) -> bool:
+        return bool(self._absent_ms_max or self._ledger.absent_hosts())
+
+    def _pages(self) -> Iterator[Sequence[Resource]]:
+        """The resources, oldest first. It ends at those that are newer than the round, which may never stop coming."""
+        began_ms = self._ledger.clock_ms()
+        after = 0
+        while self._absent_ms_max:
+            page = self._ledger.resources(after, RESOURCES_PER_PAGE)
+            yield page.items
+            if not page.next_after or page.items[-1].created_ms > began_ms:
+                return
+            after = page.next_after
+
+    def _hosts_of(self, resources: Iterable[Resource]) -> set[HostKey]:
+        cleanups = (cleanup for each in resources for cleanup in each.cleanups_left)
+        return {(each.handler, each.host) for each in cleanups if self.discards(each.handler) and each.host}
+
+    def _is_connected(self, key: HostKey) -> bool:
+        handler, host = key
+        return host in self._roster.hosts(handler)
+
+    def _gone_ms(self, key: HostKey) -> int | None:
+        record = self._ledger.absent_hosts().get(key)
+        if record is None or not self.discards(record.handler):
+            return None
+        absent_ms_max = self._absent_ms_max[record.handler]
+        settled_ms = self._leads_since_ms + min(absent_ms_max, SETTLE_MS_MAX)
+        return max(record.since_ms + absent_ms_max + 1, settled_ms)
+
+    async def _update_records(self, hosts: Iterable[HostKey]) -> None:
+        """Record which of these hosts are absent. A worker may connect while that is being committed."""
+        unconnected = [each for each in hosts if not self._is_connected(each)]
+        await self._record([each for each in unconnected if each not in self._ledger.absent_hosts()], is_absent=True)
+        await self._record(filter(self._is_connected, unconnected), is_absent=False)
+
+    async def _record(self, hosts: Iterable[HostKey], *, is_absent: bool) -> None:
+        for some in batched(sorted(hosts), OPERATIONS_PER_PROPOSAL_MAX):
+            await self._ledger.propose([NoteAbsentHost(handler, host, is_absent) for handler, host in some])
+
+    async def _discard(self, resources: Iterable[Resource]) -> None:
+        for some in batched(resources, OPERATIONS_PER_PROPOSAL_MAX):
+            operations = [operation for each in some if (operation := self._discarding(each))]
+            if not (operations and self._ledger.is_leading()):
+                continue
+            outcomes = await self._ledger.propose(operations)
+            for each, outcome in zip(operations, outcomes, strict=True):
+                if not isinstance(outcome, Refused):
+                    _log.info("cleanup_abandoned", namespace=each.namespace, resource=each.resource, reason=each.reason)
+
+    def _discarding(self, resource: Resource) -> DiscardAbsent | None:
+        """The operation that gives the resource up, or None if it stays."""
+        cleanup = resource.cleanup
+        if cleanup is None or not self.discards(cleanup.handler):
+            return None
+        if not (self.is_gone((cleanup.handler, cleanup.host)) and self._registry.serves(cleanup.handler)):
+            return None
+        absent_ms_max = self._absent_ms_max[cleanup.handler]
+        if not self._ledger.may_discard(resource.key, absent_ms_max):
+            return None
+        reason = f"the host {cleanup.host} has had no worker for {format_duration(absent_ms_max)}"
+        return DiscardAbsent(resource.namespace, resource.name, resource.generation, absent_ms_max, reason)
