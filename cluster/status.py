@@ -135,6 +135,8 @@ class NodeStatus:
     """The `WarningReason` of `handlers_problem`."""
     restart: RestartFacts | None = None
     """None unless the node was asked to check itself, and before version 0.7."""
+    discarding_handlers: tuple[str, ...] = ()
+    """On the leader: the handlers whose waits for a worker end by themselves, through `when_absent`. Sorted."""
 
     # The rest is not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

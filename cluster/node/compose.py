@@ -257,6 +257,7 @@ class NodeParts:
             disabled_handlers=tuple(sorted((name, str(why)) for name, why in self.world.handlers.disabled.items())),
             disabled_reasons=tuple(sorted(self.world.handlers.disabled_reasons.items())),
             absent_workers=tuple((each.name, each.waiting_for_worker) for each in handlers if each.waiting_for_worker),
+            discarding_handlers=self.executor.listing.discarding() if leading else (),
             handlers=handlers,
             memory_low=self.memory.is_on,
             access=core.access.status(),

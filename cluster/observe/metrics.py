@@ -219,6 +219,14 @@ def _of_handlers(status: NodeStatus) -> Iterable[Metric]:
         for each in handlers:
             family.add_metric((each.name,), getattr(each, field))
         yield family
+    discarding = GaugeMetricFamily(
+        "garbagetruck_handler_discards_when_absent",
+        "On the leader, by handler: whether its waits for a worker end by themselves, through `when_absent`.",
+        labels=["handler"],
+    )
+    for each in of_workers:
+        discarding.add_metric((each.name,), each.name in status.discarding_handlers)
+    yield discarding
 
 
 def _of_outcomes(machine: Machine) -> Iterable[Metric]:

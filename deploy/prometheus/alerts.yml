@@ -235,9 +235,11 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} have different handlers"
           description: "Cleanups depend on which node leads. Give every node the same handlers."
+      # With `when_absent = "discard"`, hosts are expected to vanish, even the last one.
       - alert: GarbageTruckWorkerAbsent
         expr: >-
           max by (job, handler) (garbagetruck_handler_cleanups_without_worker and garbagetruck_handler_workers == 0) > 0
+          unless max by (job, handler) (garbagetruck_handler_discards_when_absent) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -246,14 +248,16 @@ groups:
             Start a worker; if one runs, its log says why it cannot connect. After the handler's `absent_max` the
             cleanups become dead letters.
       - alert: GarbageTruckHostsAbsent
-        expr: max by (job, handler) (garbagetruck_handler_absent_hosts and garbagetruck_handler_workers > 0) > 0
+        expr: >-
+          max by (job, handler) (garbagetruck_handler_absent_hosts and garbagetruck_handler_workers > 0) > 0
+          unless max by (job, handler) (garbagetruck_handler_discards_when_absent) == 1
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "Cleanups of {{ $labels.handler }} in {{ $labels.job }} wait for {{ $value }} hosts without a worker"
           description: >-
             `garbagetruck handler list` names the hosts; start their workers. The cleanups of a host that is gone for
-            good become dead letters after the handler's `absent_max`; give them up then
+            good become dead letters after the handler's `absent_max`; give them up then, or set `when_absent`
             (docs/operations/stuck-cleanups.md).
       - alert: GarbageTruckDiskAlmostFull
         expr: garbagetruck_storage_low == 1

@@ -226,6 +226,7 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     disabled_reasons: tuple[tuple[str, str], ...] = ()
     handlers_reason: str = ""
     restart: RestartFacts | None = None
+    discarding_handlers: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool) -> Self:

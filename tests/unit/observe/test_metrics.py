@@ -195,6 +195,7 @@ def test_handlers_are_reported_by_name_while_the_node_leads():
         'garbagetruck_handler_cleanups_without_worker{handler="carts"} 5.0',
         'garbagetruck_handler_workers{handler="carts"} 2.0',
         'garbagetruck_handler_absent_hosts{handler="carts"} 1.0',
+        'garbagetruck_handler_discards_when_absent{handler="carts"} 0.0',
     ]
     world.facts = a_node(role=NodeRole.FOLLOWER)
     assert reported() == []
