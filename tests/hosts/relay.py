@@ -49,9 +49,10 @@ class _Connection(BaseRequestHandler):
                 far.connect(relay.target)
             while relay.state == "open":
                 for source in select.select([near, far], [], [], POLL_S)[0]:
+                    if relay.state != "open":
+                        break
                     if not (received := source.recv(65_536)):
                         return
-                    if relay.state == "open":
-                        (far if source is near else near).sendall(received)
+                    (far if source is near else near).sendall(received)
             while relay.state == "dropped":  # neither end learns anything, not even that the other has closed
                 time.sleep(POLL_S)
