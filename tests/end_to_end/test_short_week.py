@@ -111,16 +111,19 @@ def test_i1_i4_ordinary_week_needs_no_operator(site):
         with native_calls(site, pods[:2]):
             pods[-1].do("run", site.root)
 
-        kill(site, pods[2:])  # a scale-in
+        scaled_in = in_use(pods[2:])
+        kill(site, pods[2:])
         pods = pods[:2]
         unclaimed = [Path(survivor.do(job, shortened("1m"))) for job in ("upload", "set_timer")]
-        within_a_day(lambda: site.states(unclaimed) <= {None, "due"})
+        until(lambda: site.states(unclaimed) == {None}, 2 * DAY_S, period_s=1)
+        is_brake_narrow = site.states(scaled_in) == {"due"}
         pods += site.start_pods(2)
         until(lambda: site.resources().keys() == {each.name for each in in_use(pods)}, 2 * DAY_S, period_s=1)
 
     found = {
         "alerts": site.prometheus.fired(),
         "failures of status --strict": site.strict_failures,
+        "the scale-in did not hold back exactly its own things": not is_brake_narrow,
         "writer lost its folder": survivor.do("join_writer") != "0",
         "garbage": (things_in(site.root) | things_in(disk)) - set(in_use(pods)),
     }
