@@ -29,6 +29,7 @@ from garbagetruck.base.waits import (
     IN_USE_RISK,
     KEEP_LEASES,
     LEASE_TO_KEEP,
+    RELEASE_BRAKE_RISK,
     UNHOLD_RISK,
     Wait,
 )
@@ -69,6 +70,8 @@ PURGED_INODES_SHARE_MIN = 0.025
 """Half of the inodes that a floor keeps free."""
 BACKLOG_MS_MAX, OVERDUE_MS_MAX = 5 * MINUTE_MS, HOUR_MS
 """How long a thing may be due: if it only waits for its turn, and if something holds it back."""
+WORKER_RESTART_MS = 15_000
+"""A cleanup may wait this long for a worker that restarts, or that connects to a new leader."""
 SILENT_MS_MAX = 5 * MINUTE_MS
 CLOCK_SPEED_MIN = 0.9
 """The alerts in deploy/prometheus have the same thresholds."""
@@ -115,17 +118,18 @@ class Notice:
 
 
 class Overdue(NamedTuple):
-    """The fields are those of `OverdueCleanup` in cluster.proto."""
+    """How late the oldest thing of a namespace is for one reason, as in `OverdueCleanup` of cluster.proto."""
 
     namespace: str
     reason: Wait
     age_ms: int
+    stuck_ms: int
+    """The same, without the waits that are intended or end by themselves. Only this can need an operator."""
 
     @property
     def severity(self) -> Severity:
-        """A hold is somebody's decision, and may be right for years."""
         limit_ms = BACKLOG_MS_MAX if self.reason in (Wait.DUE, Wait.SWEEP) else OVERDUE_MS_MAX
-        return Severity.WARNING if self.age_ms > limit_ms and self.reason is not Wait.HOLD else Severity.INFO
+        return Severity.WARNING if self.stuck_ms > limit_ms else Severity.INFO
 
 
 def overdue(
@@ -140,8 +144,12 @@ def overdue(
         missing |= {handler: Wait.NO_WORKER for handler, _ in leader.absent_workers}
         missing |= {handler: Wait.HANDLER_DISABLED for handler, _ in leader.disabled_handlers}
         missing |= {handler: Wait.UNKNOWN_HANDLER for handler, _ in leader.unknown_handlers}
-    found = machine.due_since_ms(missing).items()
-    rows = [Overdue(name, reason, max(0, clock_ms - since_ms)) for (name, reason), since_ms in found if sees(name)]
+    stuck_since_ms = machine.stuck_since_ms(missing, None if leader is None else leader.discarding_handlers)
+    rows = []
+    for (name, reason), since_ms in machine.due_since_ms(missing).items():
+        if sees(name):
+            stuck_ms = clock_ms - stuck_since_ms.get((name, reason), clock_ms)
+            rows.append(Overdue(name, reason, max(0, clock_ms - since_ms), max(0, stuck_ms)))
     rows.sort(key=_worst_first)
     rest = {each.reason: each._replace(namespace="") for each in reversed(rows[OVERDUE_ROWS_MAX:])}
     return [*rows[:OVERDUE_ROWS_MAX], *sorted(rest.values(), key=_worst_first)]
@@ -158,11 +166,13 @@ def held_back(
     disabled_handlers: Iterable[tuple[str, str, str]],
     absent_workers: Iterable[tuple[str, int]] = (),
     *,
+    discarding: Collection[str] = (),
     may_name: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[Notice]:
     """Everything that holds cleanups back, apart from the holds that people place on single resources.
 
     A disabled handler comes with the reason, and with the command that lets its cleanups go on, if there is one.
+    `discarding`: the handlers that give up absent hosts.
     `may_name`: whether the reader may learn the names of resources in this namespace.
     """
     yield from _pauses(machine, clock_ms)
@@ -182,8 +192,8 @@ def held_back(
     if machine.reused_roots():
         yield Notice(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; the rest waits for an operator", f"{LIST} -A")
     for handler, number in absent_workers:
-        text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
-        yield Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler)
+        waited_ms = clock_ms - machine.oldest_ready_ms(handler)
+        yield _no_worker(handler, number, waited_ms, discards=handler in discarding)
     yield from _unfinished(machine)
 
 
@@ -495,7 +505,7 @@ def _fleet_brake(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: S
         text += f"; in {counted(len(scaled_in), 'namespace')}, {SCALED_IN}"
     elif ends_ms:
         text += "; cleanups after expired leases are paused, for up to each namespace's limit"
-    text += _ends(ends_ms, clock_ms)
+    text += f"; {RELEASE_BRAKE_RISK}{_ends(ends_ms, clock_ms)}"
     go_on = f"{RESUME} -A {RELEASE_BRAKE}"
     return Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=severity)
 
@@ -509,9 +519,18 @@ def _namespace_brake(machine: Queries, namespace: Namespace, clock_ms: int, seve
         text += f"; {SCALED_IN}"
     elif ends_ms:
         text += f"; cleanups after expired leases are paused for up to {format_remaining(namespace.brake_wait_ms_max)}"
-    text += _ends(ends_ms, clock_ms)
+    text += f"; {RELEASE_BRAKE_RISK}{_ends(ends_ms, clock_ms)}"
     go_on = f"{RESUME} -n {name} {RELEASE_BRAKE}"
     return Notice(Wait.BRAKE, text, f"{LIST} -n {name}", go_on, name, ends_ms=ends_ms, severity=severity)
+
+
+def _no_worker(handler: str, number: int, waited_ms: int, *, discards: bool) -> Notice:
+    text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
+    if discards:
+        text += ", and a host that stays away is given up after the handler's absent_max"
+    ends_by_itself = discards or waited_ms < WORKER_RESTART_MS
+    severity = Severity.INFO if ends_by_itself else Severity.WARNING
+    return Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler, severity=severity)
 
 
 def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:

@@ -56,7 +56,9 @@ app = typer.Typer()
 )
 def status(
     invocation: Invocation,
-    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 also while cleanups are held back.")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Exit with 1 also if held-back cleanups need an operator.")
+    ] = False,
     safe_to_stop: Annotated[
         bool, typer.Option("--safe-to-stop", help="Exit with 0 if any one node may be stopped now, healthy or not.")
     ] = False,
@@ -110,7 +112,7 @@ def _complete_commands(notice: shapes.Fields, invocation: Invocation) -> None:
 
 
 def _causes(cleanup: shapes.Fields) -> list[str]:
-    """What holds cleanups back, each kind once. A node that is not upgraded yet sends no notices."""
+    """What holds cleanups back until somebody acts, each kind once. An older node sends no notices."""
     without_notices = {
         Wait.PAUSED: cleanup["paused"] or cleanup["paused_namespaces"],
         Wait.FLEET_BRAKE: cleanup["fleet_brake"]["engaged"],
@@ -119,9 +121,10 @@ def _causes(cleanup: shapes.Fields) -> list[str]:
         Wait.UNKNOWN_HANDLER: cleanup["unknown_handlers"],
         Wait.DEAD_LETTER: cleanup["dead_letter"],
     }
-    kinds = [each["kind"] for each in cleanup["held_back"]] or [
-        kind for kind, holds in without_notices.items() if holds
-    ]
+    if cleanup["held_back"]:
+        kinds = [each["kind"] for each in cleanup["held_back"] if each["severity"] != "info"]
+    else:
+        kinds = [kind for kind, holds in without_notices.items() if holds]
     return [kind.replace("_", " ") for kind in dict.fromkeys(kinds)]
 
 
@@ -195,6 +198,8 @@ def _memory(keeps: shapes.Fields) -> str:
 def _notices(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
     for each in notices[:NOTICES_SHOWN_MAX]:
         yield f"{title}: {CRITICAL if each['severity'] == 'critical' else ''}{each['description']}"
+        if each["severity"] == "info":
+            yield "  Nobody needs to act."
         yield f"  look:  {each['look']}"
         if "keep_all" in each:
             yield f"  keep all: {each['keep_all']}"

@@ -313,7 +313,13 @@ def add_notices(
     unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
     disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
     held_back = notices.held_back(
-        machine, clock_ms, dict(unknown), disabled, absent, may_name=lambda name: sight.can(READ) and sight.covers(name)
+        machine,
+        clock_ms,
+        dict(unknown),
+        disabled,
+        absent,
+        discarding=leader.discarding_handlers if leader else (),
+        may_name=lambda name: sight.can(READ) and sight.covers(name),
     )
     for messages, found, sees in (
         (status.held_back, held_back, sight.enters),
@@ -325,7 +331,7 @@ def add_notices(
         for each in sorted(seen, key=lambda each: each.severity.rank)[:NOTICES_MAX]:
             messages.add(**asdict(each), ends_wall_ms=machine.time_of_day(each.ends_ms))
     for row in notices.overdue(machine, clock_ms, leader, sight.enters):
-        status.overdue.add(**row._asdict(), severity=row.severity)
+        status.overdue.add(namespace=row.namespace, reason=row.reason, age_ms=row.age_ms, severity=row.severity)
 
 
 def add_removed(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> None:

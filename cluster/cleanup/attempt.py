@@ -70,7 +70,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
-from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked
+from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked, TimedWait
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import ALREADY_GONE, Bounds, ReportResult, Resource, ResourceState, is_seen
@@ -280,7 +280,8 @@ class Attempt:
     def _postpone(self, answer: NotYet) -> None:
         """Without a claim, the resource can still be leased, and no attempt is used up."""
         is_locked = isinstance(answer, Locked) and self._context.ledger.features().witnesses
-        self.operation = replace(postponement_of(self._resource, answer), is_locked=is_locked)
+        is_timed = isinstance(answer, TimedWait) and self._context.ledger.features().timed_waits
+        self.operation = replace(postponement_of(self._resource, answer), is_locked=is_locked, is_timed=is_timed)
 
     def _claim_of(self, found: str | CleanupResult) -> ClaimCleanup:
         resource = self._resource

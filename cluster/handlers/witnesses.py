@@ -47,3 +47,7 @@ class Locked(NotYet):
 
     def __init__(self) -> None:
         super().__init__("a program still has its block open, or a child of that program", again_in_s=LOCKED_AGAIN_S)
+
+
+class TimedWait(NotYet):
+    """A wait that ends by itself, such as that for a writer or a retention. No operator is told of it."""

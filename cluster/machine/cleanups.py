@@ -363,6 +363,8 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
     if resource.key in state.answers.locked and not operation.is_locked:
         state.answers.pop(resource.key)  # the wait for a writer begins when the lock ends
     begins, due_ms = _store_answer(state, resource, AnswerKind.NOT_YET, because, _bounded(operation.again_in_ms))
+    if operation.is_timed:
+        state.answers.put(resource.key, replace(state.answers[resource.key], is_timed=True))
     if operation.is_locked:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_locked=True))
         due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)

@@ -257,6 +257,8 @@ class Features:
     """The state records since when a host has no worker, and the leader may give it up: see `absent_hosts`."""
     row_batches = Since(12)
     """A claim may commit rows in batches, and a hold can stop it: see `row_batches`."""
+    timed_waits = Since(12)
+    """A handler's "not yet" can say that it ends by itself, and then raises no alert."""
     scale_ins = Since(12)
     """A brake whose holders have exited, while others renew, holds only their things: see `scale_ins`."""
     idle_holders = Since(12)

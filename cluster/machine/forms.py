@@ -132,6 +132,7 @@ FORMS = (
     Form(142, 12, op.ReportCleanup, "batches", detailed=True),
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
     Form(131, 11, op.PostponeCleanup, "is_locked"),
+    Form(152, 12, op.PostponeCleanup, "is_timed"),
     Form(85, 8, op.KeepCleanup, "because"),
     Form(150, 12, op.NoteAbsentHost, "is_absent"),
     Form(151, 12, op.DiscardAbsent, "reason"),

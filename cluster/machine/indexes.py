@@ -524,6 +524,7 @@ class DelayGroup(NamedTuple):
     namespace: str
     reason: Wait
     queue: Queue
+    is_timed: bool
 
 
 delay_group = lru_cache(maxsize=4_096)(DelayGroup)

@@ -8,27 +8,111 @@ state, and the cost follows the number of namespaces, handlers and hosts, never 
 - A first attempt with a short claim is only sampled. It ends soon, or becomes a delay.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import cache, partial
 from itertools import islice
 
 from garbagetruck.base.waits import REPEATED, Wait
-from garbagetruck.cluster.machine import obstacles
+from garbagetruck.cluster.machine import brake_status, brakes, doubts, obstacles, quarantine
+from garbagetruck.cluster.machine.brake_scopes import FLEET
 from garbagetruck.cluster.machine.indexes import TimerKind
-from garbagetruck.cluster.machine.model import CLAIMED, Resource
+from garbagetruck.cluster.machine.model import CLAIMED, FleetBrake, Resource
 from garbagetruck.cluster.machine.state import State
 
 CLAIMS_SAMPLED_MAX = 8
 """Of each namespace, those of the oldest resources."""
+RETRY_LAG_MS_MAX = 60_000
+"""A retry that has not begun this long after its time has no worker."""
 
 
 def oldest(state: State, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
     """(namespace, reason) -> when its oldest thing first fell due. `missing`: the handlers that cannot run, and why."""
-    found: dict[tuple[str, Wait], int] = {}
+    return _earliest(state, _candidates(state), missing)
+
+
+def oldest_stuck(
+    state: State, missing: Mapping[str, Wait], discarding: Container[str] | None
+) -> dict[tuple[str, Wait], int]:
+    """As `oldest`, without the waits that are intended or end by themselves, and without the time spent in a brake.
+
+    `discarding`: the handlers that give up absent hosts. Only the leader knows; with None, each is assumed to.
+    """
+    needs_operator = cache(partial(brake_status.needs_operator, state))
+    stuck = []
     for resource, own, since_ms in _candidates(state):
+        stops = obstacles.stops_of(state, resource) if _awaits_attempt(own) else []
+        if stops:
+            is_stuck = not all(_stop_ends_by_itself(state, resource, each, needs_operator) for each in stops)
+        else:
+            is_stuck = not (
+                _is_intended(state, resource, own) or _awaits_discard(state, resource, own, missing, discarding)
+            )
+            since_ms = max(since_ms, _stops_ended_ms(state, resource))
+        if is_stuck:
+            stuck.append((resource, own, since_ms))
+    return _earliest(state, stuck, missing)
+
+
+def _earliest(
+    state: State, candidates: Iterable[tuple[Resource, Wait, int]], missing: Mapping[str, Wait]
+) -> dict[tuple[str, Wait], int]:
+    found: dict[tuple[str, Wait], int] = {}
+    for resource, own, since_ms in candidates:
         key = resource.namespace, _reason(state, resource, own, missing)
         if since_ms <= found.get(key, state.clock_ms):  # a grace that follows a hold may still run
             found[key] = since_ms
     return found
+
+
+def _stop_ends_by_itself(state: State, resource: Resource, stop: Wait, needs_operator: Callable[[str], bool]) -> bool:
+    match stop:
+        case Wait.BRAKE:
+            return not needs_operator(resource.namespace)
+        case Wait.FLEET_BRAKE:
+            return not needs_operator(FLEET)
+        case Wait.RESTORED:
+            return not doubts.covers(state, resource)
+        case _:
+            return False
+
+
+def _is_intended(state: State, resource: Resource, own: Wait) -> bool:
+    """Whether it waits for a hold, which may be right for years, or for a handler's wait that has an end."""
+    if own is Wait.NOT_YET and (answer := state.answers.get(resource.key)):
+        return answer.is_timed
+    return own is Wait.HOLD
+
+
+def _awaits_discard(
+    state: State, resource: Resource, own: Wait, missing: Mapping[str, Wait], discarding: Container[str] | None
+) -> bool:
+    """Whether it waits for an absent host that will be given up. One that is still being retried has a worker."""
+    cleanup = resource.cleanup
+    if cleanup is None or not cleanup.host or not _awaits_attempt(own):
+        return False
+    if own is not Wait.DUE and state.clock_ms < resource.due_ms + RETRY_LAG_MS_MAX:
+        return False
+    if discarding is None:
+        return True
+    return cleanup.handler in discarding and missing.get(cleanup.handler) is Wait.NO_WORKER
+
+
+def _stops_ended_ms(state: State, resource: Resource) -> int:
+    """When a brake or the wait after a restore last stopped holding this resource. 0: never."""
+    ends_ms = [quarantine.until_ms(state, resource.namespace)]
+    if resource.lost_a_lease:
+        namespace = state.namespaces[resource.namespace]
+        fleet = state.fleet or FleetBrake()
+        ends_ms += [namespace.cleanups_not_before_ms, fleet.cleanups_not_before_ms]
+        if namespace.brake_engaged or fleet.engaged:
+            ends_ms.append(brakes.limit_ms(state, resource))
+    return max((each for each in ends_ms if each <= state.clock_ms), default=0)
+
+
+def oldest_ready_ms(state: State, handler: str) -> int:
+    """Since when the handler's oldest cleanup has waited for its next attempt. 0: none does."""
+    first = (each for host in state.ready.counts_by_host(handler) for each in _first_ready(state, host))
+    return min((each.due_ms for each in first if each.cleanup and each.cleanup.handler == handler), default=0)
 
 
 def oldest_claimable_ms(state: State) -> int | None:
@@ -60,9 +144,13 @@ def _first_ready(state: State, host: str) -> Iterator[Resource]:
             yield state.resources[name, next(iter(names))]
 
 
+def _awaits_attempt(own: Wait) -> bool:
+    return own is Wait.DUE or own in REPEATED
+
+
 def _reason(state: State, resource: Resource, own: Wait, missing: Mapping[str, Wait]) -> Wait:
     """What would stop the next attempt counts more than the wait for that attempt."""
-    if own is not Wait.DUE and own not in REPEATED:
+    if not _awaits_attempt(own):
         return own
     assert resource.cleanup is not None, "what is due has a cleanup"
     if stops := obstacles.stops_of(state, resource):

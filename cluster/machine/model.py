@@ -772,6 +772,8 @@ class HandlerAnswer(Record, frozen=True):
     """Whether this answer, or one before it, said that something was removed or will be."""
     is_locked: bool = False
     """The reason is the lock of an open block. Feature level 11."""
+    is_timed: bool = False
+    """The reason ends by itself, as a retention with a date does. Feature level 12."""
 
 
 BatchCounts = tuple[int, ...]

@@ -411,6 +411,7 @@ class PostponeCleanup(Entry, frozen=True):
     again_in_ms: int = 0
     """The delay that the backend asks for; 0: none. Capped at `AGAIN_MS_MAX`."""
     is_locked: bool = False
+    is_timed: bool = False
 
 
 class KeepCleanup(Entry, frozen=True):

@@ -7,7 +7,7 @@ Lists are in order of creation and resume after a number (`after`: the token or 
 import heapq
 import unicodedata
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from operator import attrgetter
@@ -59,8 +59,8 @@ from garbagetruck.cluster.machine.model import (
     FleetBrake,
     HandlerAnswer,
     HandlerStores,
-    IdleLoss,
     HostKey,
+    IdleLoss,
     Labels,
     Lease,
     MemberRecord,
@@ -911,6 +911,16 @@ class Queries:
     def due_since_ms(self, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
         """See `lateness.oldest`."""
         return lateness.oldest(self._state, missing)
+
+    def stuck_since_ms(
+        self, missing: Mapping[str, Wait], discarding: Container[str] | None
+    ) -> dict[tuple[str, Wait], int]:
+        """See `lateness.oldest_stuck`."""
+        return lateness.oldest_stuck(self._state, missing, discarding)
+
+    def oldest_ready_ms(self, handler: str) -> int:
+        """See `lateness.oldest_ready_ms`."""
+        return lateness.oldest_ready_ms(self._state, handler)
 
     def oldest_claimable_age_ms(self, clock_ms: int) -> int:
         """See `lateness.oldest_claimable_ms`; 0 if there is none."""

@@ -770,7 +770,9 @@ class State:
         if resource.state is LIVE or (resource.state is ORPHANED and resource.key not in self.blocked.rows):
             self.delays.discard(resource.generation)
         else:
-            group = delay_group(resource.namespace, self._own_wait(resource), queue_of(resource))
+            answer = self.answers.rows.get(resource.key)
+            is_timed = answer is not None and answer.is_timed
+            group = delay_group(resource.namespace, self._own_wait(resource), queue_of(resource), is_timed)
             self.delays.put(Delay(self.first_due_ms(resource), resource.generation, group))
 
     def _own_wait(self, resource: Resource) -> Wait:

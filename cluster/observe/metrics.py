@@ -22,6 +22,7 @@ from typing_extensions import override
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.guard import AccessFacts
+from garbagetruck.cluster.machine.brake_scopes import FLEET
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason
@@ -149,6 +150,11 @@ def _of_state(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
     yield _gauge(
         "fleet_brake_engaged", "Whether the brake of the whole fleet is engaged.", fleet is not None and fleet.engaged
     )
+    yield _gauge(
+        "brakes_needing_operator",
+        "Engaged brakes, including the fleet's, that no deployment or scale-in explains.",
+        sum(machine.brake_needs_operator(scope) for scope in (FLEET, *summary.braked)),
+    )
     cut_off = machine.cut_off_holders()
     yield _gauge(
         "holders_cut_off",
@@ -165,9 +171,16 @@ def _of_overdue(status: NodeStatus, machine: Machine) -> Iterable[Metric]:
         "reasons unknown_handler, handler_disabled and no_worker. Beyond 250 series, the namespace is empty.",
         labels=("namespace", "reason"),
     )
+    stuck = GaugeMetricFamily(
+        "garbagetruck_stuck_seconds",
+        "As garbagetruck_overdue_seconds, without the waits that are intended or end by themselves.",
+        labels=("namespace", "reason"),
+    )
     for each in notices.overdue(machine, status.clock_ms, status if status.role is NodeRole.LEADER else None):
         overdue.add_metric((each.namespace, each.reason.value), each.age_ms / MS_PER_S)
+        stuck.add_metric((each.namespace, each.reason.value), each.stuck_ms / MS_PER_S)
     yield overdue
+    yield stuck
     yield _gauge(
         "oldest_overdue_cleanup_seconds",
         "How long the oldest cleanup has waited for its turn. It leaves out those that wait for a pause, a brake or a "

@@ -1,7 +1,8 @@
 # Alerts for Prometheus: name this file under `rule_files`. docs/reference/metrics.md describes the metrics.
 # The rules group by job, so scrape each cluster as a job of its own.
 # An alert is critical only if somebody must act tonight: holders cannot renew, data is at risk, or a disk is about to
-# fill. `garbagetruck status` and the console rank alike, by cluster/notices.py.
+# fill. A warning means that somebody must act. Whatever ends by itself without harm raises no alert.
+# `garbagetruck status` and the console rank alike, by cluster/notices.py.
 groups:
   - name: garbagetruck
     rules:
@@ -133,11 +134,13 @@ groups:
           description: docs/operations/node-failures.md says what to do before you resume cleanups.
       # Five minutes are too long to wait for a turn, and an hour for anything else. A hold is somebody's decision.
       # The reason may change at every attempt, so it is no label of the alert: that would restart `for`.
+      # Here and in BrakeEngaged, the metrics after `or` count only for nodes before version 0.7.
       - alert: GarbageTruckOrphansNotReclaimed
         expr: >-
           max by (job, namespace) (
-            garbagetruck_overdue_seconds{reason!="hold"} > 3600
-            or garbagetruck_overdue_seconds{reason=~"due|sweep"} > 300
+            (garbagetruck_stuck_seconds or garbagetruck_overdue_seconds{reason!="hold"}) > 3600
+            or (garbagetruck_stuck_seconds{reason=~"due|sweep"} or garbagetruck_overdue_seconds{reason=~"due|sweep"})
+            > 300
             and on (job, instance) garbagetruck_server_is_leader == 1
           )
         for: 5m
@@ -174,11 +177,14 @@ groups:
             The silence wait and then a brake keep what they held, up to their limits. Mend their network. If they are
             gone for good, `garbagetruck status` says how to go on (docs/operations/brakes.md).
       - alert: GarbageTruckBrakeEngaged
-        expr: max by (job) (garbagetruck_brakes_engaged + garbagetruck_fleet_brake_engaged) > 0
+        expr: >-
+          max by (job) (
+            garbagetruck_brakes_needing_operator or garbagetruck_brakes_engaged + garbagetruck_fleet_brake_engaged
+          ) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} brakes of {{ $labels.job }} are engaged: many holders went silent or were killed"
+          summary: "{{ $value }} brakes of {{ $labels.job }} are engaged: many holders may not reach the cluster"
           description: >-
             What they held is deleted when the brake ends. `garbagetruck status` says when that is, and how to go on
             sooner. If they are only cut off and will not be back by then, pause cleanups.

@@ -16,8 +16,7 @@ from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, statuses_within
 from garbagetruck.cluster.handlers.file.walk import look
-from garbagetruck.cluster.handlers.interface import NotYet
-from garbagetruck.cluster.handlers.witnesses import Locked
+from garbagetruck.cluster.handlers.witnesses import Locked, TimedWait
 
 WALK_S_MAX = 2.0
 """A folder that takes longer, or has more entries, is judged by what was seen."""
@@ -48,7 +47,7 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
     if parent is not None and (status := look(parent, place.name)) is not None:
         since_s = (time.time() if is_near else _time_of_store(parent)) - quiet_ms / 1_000
         if (left_s := _changed_s(f"{place.root.real}/{place.path}", status, since_s) - since_s) > 0:
-            raise NotYet(STILL_WRITTEN, again_in_s=min(left_s, quiet_ms / 1_000))
+            raise TimedWait(STILL_WRITTEN, again_in_s=min(left_s, quiet_ms / 1_000))
 
 
 def require_no_late_writer(
@@ -71,7 +70,7 @@ def require_no_late_writer(
     since_s = now_s - min(pause_s, orphaned_for_s)
     if changed_s := _changed_s(f"{place.root.real}/{place.path}", status, since_s, is_brief=is_brief):
         unchanged_for_s = max(0.0, now_s - changed_s)
-        raise NotYet(WRITTEN_AFTER_RELEASE, again_in_s=pause_s - unchanged_for_s)
+        raise TimedWait(WRITTEN_AFTER_RELEASE, again_in_s=pause_s - unchanged_for_s)
 
 
 def may_be_reused_from_cache(batch: Batch, place: Place, device: int) -> bool:

@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from math import isfinite
 from time import monotonic
 
 from garbagetruck.base.printing import format_moment
@@ -26,6 +27,7 @@ from garbagetruck.cluster.handlers.s3.errors import UNKNOWN_LOCK, Lock
 from garbagetruck.cluster.handlers.s3.options import Place
 from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store
 from garbagetruck.cluster.handlers.services import AGAIN_S_MAX, AGAIN_S_MIN
+from garbagetruck.cluster.handlers.witnesses import TimedWait
 
 POLL_S_MIN = 5.0
 POLL_S_MAX = 3_600.0
@@ -137,6 +139,9 @@ class Locks:
         wait.is_told = True
         contents = replace(contents, locks={**contents.locks, **confirmed})
         delay_s = self._delay_s(contents.locks.values(), wait.polled_s - wait.began_s)
+        all_have_dates = all(isfinite(each.until_s) for each in contents.locks.values())
+        if all_have_dates:
+            raise TimedWait(contents.describe(), again_in_s=delay_s)
         raise NotYet(contents.describe(), again_in_s=delay_s)
 
     def _delay_s(self, locks: Collection[Lock], waited_s: float) -> float:

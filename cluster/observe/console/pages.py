@@ -410,7 +410,7 @@ async def cluster(visit: Visit) -> Context:
         for each in node.access.expiries
     )
     by_id = {each.id: each for each in members}
-    held_back = [each.level for each in cleanup_problems(status.cleanup) if each.kind != "finds_nothing"]
+    held_back = [_level(each) for each in status.cleanup.held_back if each.severity != "info"]
     return {
         "problems": cluster_problems(status),
         "held_back": held_back,

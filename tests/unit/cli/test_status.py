@@ -243,6 +243,8 @@ async def test_many_overdue_namespaces_are_folded(api, monkeypatch):
     found = {(f"t{number}", Wait.HOLD): 0 for number in range(300)}
     found |= {(f"t{number}", Wait.PAUSED): number for number in range(300)}
     monkeypatch.setattr(type(api.gateway.machine), "due_since_ms", lambda *_: found)
+    stuck = {key: since_ms for key, since_ms in found.items() if Wait.PAUSED in key}
+    monkeypatch.setattr(type(api.gateway.machine), "stuck_since_ms", lambda *_: stuck)
     rows = [tuple(each.values()) for each in (await fields(api, "status"))["cleanup"]["overdue"]]
     assert rows[0] == ("t0", "paused", DAY_MS, "warning")
     assert rows[250:] == [("", "paused", DAY_MS - 250, "warning"), ("", "hold", DAY_MS, "info")]
