@@ -475,22 +475,22 @@ def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> 
 def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     cut_off = machine.cut_off_holders()
 
-    def severity(scope: str, since_ms: int) -> Severity:
+    def severity(scope: str) -> Severity:
         if not machine.brake_needs_operator(scope):
             return Severity.INFO
-        is_long_cut = scope in cut_off and clock_ms - since_ms >= SILENT_MS_MAX
+        is_long_cut = scope in cut_off and clock_ms - machine.missing_since_ms(scope) >= SILENT_MS_MAX
         return Severity.CRITICAL if is_long_cut else Severity.WARNING
 
     fleet = machine.fleet_brake
     if fleet is not None and fleet.engaged:
-        yield _fleet_brake(machine, fleet, clock_ms, severity(FLEET, fleet.since_ms))
+        yield _fleet_brake(machine, fleet, clock_ms, severity(FLEET))
     elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
         ends_ms = fleet.cleanups_not_before_ms
         text = f"the brake of the whole fleet {BRAKE_RELEASED}{_ends(ends_ms, clock_ms)}"
         yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", ends_ms=ends_ms, severity=Severity.INFO)
     for each in machine.namespaces():
         if each.brake_engaged:
-            yield _namespace_brake(machine, each, clock_ms, severity(each.name, each.brake_since_ms))
+            yield _namespace_brake(machine, each, clock_ms, severity(each.name))
         elif each.cleanups_not_before_ms > clock_ms:
             ends_ms = each.cleanups_not_before_ms
             text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{_ends(ends_ms, clock_ms)}"

@@ -39,7 +39,7 @@ def oldest_stuck(
     """
     needs_operator = cache(partial(brake_status.needs_operator, state))
     stuck = []
-    for resource, own, since_ms in _candidates(state):
+    for resource, own, due_ms in _candidates(state):
         stops = obstacles.stops_of(state, resource) if _awaits_attempt(own) else []
         if stops:
             is_stuck = not all(_stop_ends_by_itself(state, resource, each, needs_operator) for each in stops)
@@ -47,9 +47,8 @@ def oldest_stuck(
             is_stuck = not (
                 _is_intended(state, resource, own) or _awaits_discard(state, resource, own, missing, discarding)
             )
-            since_ms = max(since_ms, _stops_ended_ms(state, resource))
         if is_stuck:
-            stuck.append((resource, own, since_ms))
+            stuck.append((resource, own, max(due_ms, _stops_ended_ms(state, resource))))
     return _earliest(state, stuck, missing)
 
 

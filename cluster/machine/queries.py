@@ -34,6 +34,7 @@ from garbagetruck.cluster.machine import (
     obstacles,
     overdue,
     quarantine,
+    scale_ins,
     sweep,
     target_keeps,
     witnesses,
@@ -447,6 +448,11 @@ class Queries:
     def brake_needs_operator(self, scope: str) -> bool:
         """See `brake_status.needs_operator`. The fleet's scope is empty."""
         return brake_status.needs_operator(self._state, scope)
+
+    def missing_since_ms(self, scope: str) -> int:
+        """When the holders went missing for which this brake is engaged. 0: it is not engaged."""
+        review = scale_ins.review_of(self._state, scope)
+        return 0 if review is None else review.began_ms
 
     def scaled_in(self, scope: str) -> tuple[str, ...]:
         """The namespaces in which this brake holds only the things of its missing holders."""

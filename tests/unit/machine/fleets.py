@@ -2,6 +2,8 @@
 
 from msgspec.structs import replace
 
+from garbagetruck.base.waits import Wait
+from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, FleetBrake, FleetSettings
 from garbagetruck.cluster.machine.operations import NoteStreamClosed, SetFleetBrake
@@ -135,3 +137,30 @@ class Pods(Fleet):
 
     def is_braked(self):
         return bool(self.log.machine.summary().braked) or self.seen().engaged
+
+
+class Hosts(Pods):
+    """Pods with the default silence wait."""
+
+    WAITS, ON_TIME_MS = True, 10_500
+
+    def skip(self, span_ms):
+        """Let much time pass, through a snapshot."""
+        self.run(2 * TTL_MS)
+        self.log.machine = integrity.restored(self.log.machine)
+        self.run(span_ms - 2 * TTL_MS)
+        integrity.check(self.log.machine)
+
+    def leased(self):
+        return {number for number, (name, _) in self.sessions.items() if self.lease_of(name, number)}
+
+    def lease_of(self, namespace, number):
+        return getattr(self.log.machine.resource(namespace, f"r{number}"), "leases", ())
+
+    def notices(self):
+        return [
+            each for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ()) if each.kind is Wait.SILENT
+        ]
+
+    def severities(self):
+        return {each.severity for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ())}

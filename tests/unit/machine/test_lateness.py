@@ -231,3 +231,26 @@ def test_the_cost_does_not_grow_with_the_backlog(log, monkeypatch):
     monkeypatch.setattr(tables, "_decode", lambda row, decode=tables._decode: decoded.append(row) or decode(row))
     assert len(log.machine.due_since_ms({})) == 2
     assert 0 < len(decoded) <= 2
+
+
+def test_timed_wait_is_not_stuck_and_hides_no_other():
+    log = MachineDriver().begin()
+    fall_due(log, "retained")
+    log.one(replace(log.postponing("retained", again_in_ms=HOUR_MS), is_timed=True))
+    assert not log.machine.stuck_since_ms({}, ())
+    log.advance(1_000)
+    log.release(log.lease("unpaid", cleanup=file("unpaid")).id)
+    log.one(log.postponing("unpaid"))
+    for machine in log.machine, integrity.restored(log.machine):
+        assert machine.stuck_since_ms({}, ()) == {("default", Wait.NOT_YET): log.at_ms}
+
+
+@pytest.mark.parametrize(("discarding", "is_stuck"), [((), True), (("scratch",), False), (None, False)])
+def test_wait_for_a_host_that_will_be_given_up_is_not_stuck(discarding, is_stuck):
+    log = MachineDriver().begin()
+    host = "a-0123456789abcdef"
+    missing = {"scratch": Wait.NO_WORKER}
+    fall_due(log, cleanup=CleanupSpec("scratch", (("host", host),), f"worker:/scratch/{host}/r"))
+    assert bool(log.machine.stuck_since_ms(missing, discarding)) is is_stuck
+    report(log, ReportResult.FAILED)
+    assert log.machine.stuck_since_ms(missing, discarding), "a host that fails is not absent"

@@ -8,33 +8,10 @@ from garbagetruck.cluster import notices
 from garbagetruck.cluster.machine.model import REFUSED_HOLD, BrakeSettings
 from garbagetruck.cluster.machine.operations import CloseSession, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason
-from tests.support import integrity
 from tests.support.machine_driver import refused
-from tests.unit.machine.fleets import MINUTE_MS, TTL_MS, Pods
+from tests.unit.machine.fleets import MINUTE_MS, TTL_MS, Hosts, Pods
 
 HOUR_MS = 60 * MINUTE_MS
-
-
-class Hosts(Pods):
-    WAITS, ON_TIME_MS = True, 10_500
-
-    def skip(self, span_ms):
-        """Let much time pass, through a snapshot."""
-        self.run(2 * TTL_MS)
-        self.log.machine = integrity.restored(self.log.machine)
-        self.run(span_ms - 2 * TTL_MS)
-        integrity.check(self.log.machine)
-
-    def leased(self):
-        return {number for number, (name, _) in self.sessions.items() if self.lease_of(name, number)}
-
-    def lease_of(self, namespace, number):
-        return getattr(self.log.machine.resource(namespace, f"r{number}"), "leases", ())
-
-    def notices(self):
-        return [
-            each for each in notices.held_back(self.log.machine, self.log.at_ms, {}, ()) if each.kind is Wait.SILENT
-        ]
 
 
 @pytest.mark.parametrize("brake", [BrakeSettings(), BrakeSettings(enabled=False)])

@@ -3,11 +3,7 @@
 The machine and the metrics are real, and time is skipped. The test plays Raft, the executor and the disk.
 """
 
-import json
-import re
-import subprocess
-from collections import defaultdict
-from itertools import count, groupby
+from itertools import count
 
 import pytest
 from msgspec.structs import replace
@@ -19,15 +15,13 @@ from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, R
 from garbagetruck.cluster.machine.operations import NoteStreamClosed
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import NodeRole
-from tests.programs import program
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file, founder
-from tests.unit.observe.metrics_page import RULES
 from tests.unit.observe.node import a_node
+from tests.unit.observe.scrapes import Scrapes
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
 
-USED = frozenset(re.findall(r"garbagetruck_\w+", RULES.read_text(encoding="utf-8")))
 TTL_MS, BEATS_A_MINUTE = 60_000, 3
 HOUR, DAY = 60, 24 * 60
 """In minutes, of which each has one scrape."""
@@ -43,8 +37,8 @@ class Site:
         self.log = log = MachineDriver().begin(members=tuple(founder(each + 1) for each in range(nodes)))
         log.budget_keeps(64)
         self.pods = {name: [] for name in SIZES}
-        self.names, self.minute, self.thing_bytes = count(), 0, 1 << 30
-        self.samples = defaultdict(dict)
+        self.names, self.thing_bytes = count(), 1 << 30
+        self.scrapes = Scrapes()
         self.nodes = {f"n{each + 1}": None for each in range(nodes)}
         self.leader, self.cleans, self.result = "n1", True, ReportResult.DONE
         for node in self.nodes:
@@ -127,44 +121,10 @@ class Site:
                     log.namespace = each.namespace
                     log.one(log.reporting(log.claim(each.name).token, self.result, each.name))
             log.payloads.clear()
-            self.scrape()
+            self.scrapes.add(self.nodes)
 
     def run_until(self, hour):
-        self.run((hour * HOUR - self.minute) % DAY)
-
-    def scrape(self):
-        for node, metrics in self.nodes.items():
-            target = ("job", "garbagetruck"), ("instance", node)
-            self.samples["up", target][self.minute] = int(metrics is not None)
-            for family in metrics.collect() if metrics else ():
-                for each in family.samples:
-                    if each.name in USED:
-                        self.samples[each.name, (*target, *each.labels.items())][self.minute] = each.value
-        self.minute += 1
-
-    def series(self):
-        for (name, labels), values in self.samples.items():
-            runs = ((value, len(list(same))) for value, same in groupby(map(values.get, range(self.minute))))
-            written = (
-                f"stale{f' _x{n - 1}' * (n > 1)}" if value is None else f"{value:f}+0x{n - 1}" for value, n in runs
-            )
-            selector = ",".join(f'{key}="{value}"' for key, value in labels)
-            yield {"series": f"{name}{{{selector}}}", "values": " ".join(written)}
-
-    def assert_raised(self, folder, *, critical=(), warning=()):
-        """Exactly these alerts have fired at some time."""
-        fired = f'group by (alertname, severity) (max_over_time(ALERTS{{alertstate="firing"}}[{self.minute}m]))'
-        expected = [
-            {"labels": f'{{alertname="GarbageTruck{name}",severity="{severity}"}}', "value": 1}
-            for severity, names in {"critical": critical, "warning": warning}.items()
-            for name in names
-        ]
-        check = {"expr": fired, "eval_time": f"{self.minute - 1}m", "exp_samples": expected}
-        case = {"interval": "1m", "input_series": list(self.series()), "promql_expr_test": [check]}
-        (folder / "replay.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case]}))
-        command = [program("promtool"), "test", "rules", folder / "replay.yml"]
-        ran = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert ran.returncode == 0, ran.stdout + ran.stderr
+        self.run((hour * HOUR - self.scrapes.minute) % DAY)
 
 
 def ordinary_day(site, how, size_at_night):
@@ -195,7 +155,9 @@ def test_deployments_and_scale_ins_raise_no_critical_alert(tmp_path, nodes, days
     for day in range(days):
         ordinary_day(site, ("sigkill", "sigterm")[day % 2], size_at_night=day % 3)
     assert site.log.machine.summary().deleted > 40 * days
-    site.assert_raised(tmp_path, warning=["BrakeEngaged", "OrphansNotReclaimed"])  # killed pods had no replacement
+    site.scrapes.assert_raised(
+        tmp_path, warning=["BrakeEngaged", "OrphansNotReclaimed"]
+    )  # killed pods had no replacement
 
 
 def test_graceful_changes_raise_no_alert_at_all(tmp_path):
@@ -205,7 +167,7 @@ def test_graceful_changes_raise_no_alert_at_all(tmp_path):
         site.restart_nodes()
         site.scale_in(name, 0, "sigterm")
     site.run(2 * HOUR)
-    site.assert_raised(tmp_path)
+    site.scrapes.assert_raised(tmp_path)
 
 
 def test_killing_every_pod_is_not_critical(tmp_path):
@@ -213,7 +175,7 @@ def test_killing_every_pod_is_not_critical(tmp_path):
     for name in SIZES:
         site.scale_in(name, 0, "sigterm" if name == "legacy" else "sigkill")
     site.run(30)
-    site.assert_raised(tmp_path, warning=["BrakeEngaged"])
+    site.scrapes.assert_raised(tmp_path, warning=["BrakeEngaged"])
 
 
 @pytest.mark.parametrize(
@@ -228,9 +190,9 @@ def test_a_network_cut_is_critical(tmp_path, services, is_replaced):
             site.scale_out(name, size)
     site.run(10)
     if "legacy" not in services:  # the silence wait comes before the brake
-        site.assert_raised(tmp_path, critical=["FleetNotHeard"])
+        site.scrapes.assert_raised(tmp_path, critical=["FleetNotHeard"])
         site.run(HOUR)
-    site.assert_raised(tmp_path, critical=["FleetNotHeard"], warning=["BrakeEngaged"])
+    site.scrapes.assert_raised(tmp_path, critical=["FleetNotHeard"], warning=["BrakeEngaged"])
 
 
 @pytest.mark.parametrize(("thing_bytes", "things"), [(2 << 30, 500), (0, 950)], ids=["blocks", "inodes"])
@@ -241,7 +203,7 @@ def test_a_filling_root_is_critical(tmp_path, thing_bytes, things):
         site.log.lease(f"upload-{number}", ttl_ms=DAY * MINUTE_MS, cleanup=file(f"upload-{number}"))
         site.run(number % 50 == 0)
     site.run(6)
-    site.assert_raised(tmp_path, critical=["StoreAlmostFull"])
+    site.scrapes.assert_raised(tmp_path, critical=["StoreAlmostFull"])
 
 
 def pause(site):
@@ -266,7 +228,7 @@ def test_a_day_without_cleanups_raises_an_alert(tmp_path, cause, minutes):
     cause(site)
     site.scale_in("web", 9, "sigterm")
     site.run(minutes)
-    site.assert_raised(tmp_path, warning=["OrphansNotReclaimed"])
+    site.scrapes.assert_raised(tmp_path, warning=["OrphansNotReclaimed"])
 
 
 def test_a_legal_hold_raises_no_alert(tmp_path):
@@ -275,5 +237,5 @@ def test_a_legal_hold_raises_no_alert(tmp_path):
     site.log.one(site.log.holding("web-0"))
     site.scale_in("web", 9, "sigterm")
     site.run(2 * HOUR)
-    assert any(("reason", "hold") in labels for _, labels in site.samples)
-    site.assert_raised(tmp_path)
+    assert any(("reason", "hold") in labels for _, labels in site.scrapes.samples)
+    site.scrapes.assert_raised(tmp_path)
