@@ -410,9 +410,9 @@ def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         machines = by_machine(silences[name])
         if name in together or FLEET in together:
             at_once = together.get(name) or f"in all namespaces {together[FLEET]}"
-            yield _many_silent(silences[name], idle[name], clock_ms, look, cut=str(at_once))
+            yield _many_silent(machine, silences[name], idle[name], clock_ms, cut=str(at_once))
         elif len(machines) > SILENCES_SHOWN_MAX:
-            yield _many_silent(silences[name], [], clock_ms, look)
+            yield _many_silent(machine, silences[name], [], clock_ms)
         for sessions in machines[:SILENCES_SHOWN_MAX]:
             yield _silent_machine(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
 
@@ -424,7 +424,9 @@ def _by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
     return found
 
 
-def _many_silent(sessions: list[Silence], idle: list[IdleLoss], clock_ms: int, look: str, *, cut: str = "") -> Notice:
+def _many_silent(
+    machine: Queries, sessions: list[Silence], idle: list[IdleLoss], clock_ms: int, *, cut: str = ""
+) -> Notice:
     """Sum up a namespace's silent holders. `cut`: how many went silent at once, if that suggests a network cut."""
     silent: list[Silence | IdleLoss] = [*sessions, *idle]
     name = silent[0].namespace
@@ -439,7 +441,9 @@ def _many_silent(sessions: list[Silence], idle: list[IdleLoss], clock_ms: int, l
     if ends_ms:
         text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
     else:
-        text += "; they had no leases"
+        ends_ms = max(map(machine.awaited_until_ms, idle))
+        text += f"; one of them is {min(holders)}, and none had a lease{_ends(ends_ms, clock_ms)}"
+    look = f"garbagetruck session list -n {name}"
     return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=severity)
 
 

@@ -439,6 +439,8 @@ def story_lines(name: str, story: Story) -> list[str]:
 
 def _expected(resource: Resource) -> str:
     end = resource.expected_end
+    if end is not None and end.kind == Wait.NOT_YET and not end.at_ms:
+        return f"when its handler stops waiting ({end.description})"
     if end is None or not end.at_ms:
         return f"not by itself{f' ({end.description})' if end else ''}"
     if end.kind == Wait.LEASE:

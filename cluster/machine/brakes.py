@@ -38,6 +38,7 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     FleetBrake,
     Lease,
+    Marked,
     Namespace,
     Resource,
     Session,
@@ -309,6 +310,8 @@ def _begin_review(state: State, scope: str, loss: MassLoss) -> None:
     for name, holder in loss.unheard:
         if not brake_scopes.awaits(state, scope, (name, holder)):
             _note_missing(state, name, holder)
+    for key in loss.idle_exits:
+        state.exits.put(key, Marked(*key))
     scale_ins.note_engaging(state, scope, loss.holders)
 
 

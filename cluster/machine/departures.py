@@ -140,7 +140,7 @@ def note_loss(state: State, lease: Lease) -> int | None:
     stream = state.streams.get(lease.session_id)
     heard_ms = last_heard_ms(state, lease)
     if state.features.scale_ins:
-        _note_gone(state, lease.namespace, stream.closed_ms if stream is not None and stream.is_closed else heard_ms)
+        note_gone(state, lease.namespace, stream.closed_ms if stream is not None and stream.is_closed else heard_ms)
     pause_ms = _pause_ms_max(stream, lease.ttl_ms)
     if state.features.silence_waits:
         verdict = None if stream is None or stream.is_closed else stream.verdict
@@ -155,7 +155,8 @@ def note_loss(state: State, lease: Lease) -> int | None:
     return heard_ms
 
 
-def _note_gone(state: State, name: str, gone_ms: int) -> None:
+def note_gone(state: State, name: str, gone_ms: int) -> None:
+    """Record when a holder of the namespace exited, or was last heard."""
     known = losses(state, name)
     if gone_ms > known.gone_ms:
         state.losses.put(name, replace(known, gone_ms=gone_ms))

@@ -258,7 +258,10 @@ class Features:
     row_batches = Since(12)
     """A claim may commit rows in batches, and a hold can stop it: see `row_batches`."""
     timed_waits = Since(12)
-    """A handler's "not yet" can say that it ends by itself, and then raises no alert."""
+    """A handler's "not yet" can say that it ends by itself, and then raises no alert.
+
+    The wait for a writer outlasts a new lease.
+    """
     scale_ins = Since(12)
     """A brake whose holders have exited, while others renew, holds only their things: see `scale_ins`."""
     idle_holders = Since(12)

@@ -5,6 +5,7 @@ silent as well, it probably is. So an idle holder counts on both sides:
 
 - It is *present* if it is heard after the silence began, and is no replacement of a silent holder.
 - It is *silent* if it stopped renewing at about the same time, and its stream showed no exit.
+- One that has exited is missing only if nobody is left, because the only proxy may have stopped.
 - Any other is *doubtful*. That never engages a brake, but each cancels a present one (I18).
 
 Where there are too many to count, only the holders with leases count.
@@ -38,10 +39,12 @@ def note_expiry(state: State, session: Session) -> bool:
     heard_ms = state.heard_ms(session)
     if departures.is_before_restore(state, heard_ms):
         return False
-    is_silent = departures.could_show_exit(state, session) and not departures.is_closed(state, session)
+    has_exited = departures.is_closed(state, session)
+    is_silent = not has_exited and departures.could_show_exit(state, session)
+    departures.note_gone(state, session.namespace, state.streams[session.id].closed_ms if has_exited else heard_ms)
     _forget_old(state)
     state.idle_losses.discard(key)  # the latest loss comes last
-    state.idle_losses.keep(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent), COUNTED_MAX)
+    state.idle_losses.keep(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent, has_exited), COUNTED_MAX)
     return is_silent
 
 
@@ -67,9 +70,30 @@ def silent_losses(state: State) -> Iterator[IdleLoss]:
 def awaited(state: State) -> Iterator[IdleLoss]:
     """The silent idle holders whose silence wait would still run if they had leases."""
     for each in silent_losses(state):
-        wait_ms = max(AWAITED_MS_MIN, state.namespaces[each.namespace].silence_wait_ms)
-        if state.clock_ms < each.lost_ms + wait_ms and _is_idle(state, (each.namespace, each.holder)):
+        if state.clock_ms < awaited_until_ms(state, each) and _is_idle(state, (each.namespace, each.holder)):
             yield each
+
+
+def awaited_until_ms(state: State, loss: IdleLoss) -> int:
+    return loss.lost_ms + max(AWAITED_MS_MIN, state.namespaces[loss.namespace].silence_wait_ms)
+
+
+def exited_with_everybody(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> list[HolderKey]:
+    """The idle holders that exited with the missing ones, if these namespaces have no session left that beats."""
+    if not _can_count(state, names):
+        return []
+    sessions = (session for name in names for session in state.sessions_in(name))
+    if any(each.id not in state.overdue and not departures.is_closed(state, each) for each in sessions):
+        return []
+    times_ms = sorted(heard_times_ms)
+    exited = {
+        (each.namespace, each.holder) for each in _idle_sessions(state, names) if departures.is_closed(state, each)
+    }
+    for key, loss in state.idle_losses.rows.items():
+        is_counted = loss.namespace in names and _is_idle(state, key)
+        if is_counted and loss.has_exited and _is_near(state, loss, times_ms):
+            exited.add(key)
+    return sorted(exited)
 
 
 def count(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:

@@ -11,7 +11,7 @@ Invariants:
 - Nothing here changes the replicated state.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from math import ceil
 from typing import NamedTuple
@@ -42,6 +42,8 @@ class MassLoss(NamedTuple):
     """How many more have stopped renewing, by the sample of the fleet's brake."""
     known: int
     """How many holders there are, including the missing ones."""
+    idle_exits: Sequence[HolderKey] = ()
+    """Those of `unheard` that have exited without a lease."""
 
     @property
     def missing(self) -> int:
@@ -61,6 +63,7 @@ class _Evidence(NamedTuple):
     estimated: int
     with_leases: int
     spans: list[Span]
+    idle_exits: list[HolderKey]
 
     @property
     def verdicts(self) -> list[CutVerdict]:
@@ -100,7 +103,9 @@ def _gather(state: State, scope: str) -> _Evidence | None:
         estimated = 0
     holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in names)
-    return _Evidence(lost, unheard, estimated, with_leases, departures.spans_of(state, lost))
+    spans = departures.spans_of(state, lost)
+    idle_exits = idle_holders.exited_with_everybody(state, lost, (each.from_ms for each in spans))
+    return _Evidence(lost, unheard, estimated, with_leases, spans, idle_exits)
 
 
 def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
@@ -108,7 +113,7 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     settings = brake_scopes.settings(state, scope)
     lost = _total(evidence.lost)
     missing_max = lost + _total(evidence.unheard) + evidence.estimated
-    missing_max += sum(1 for _ in idle_holders.silent_losses(state))
+    missing_max += len(evidence.idle_exits) + sum(1 for _ in idle_holders.silent_losses(state))
     counted_twice_max = sum(_lost_with_leases_max(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
     known_min = without_growth(known_min, scope, evidence.verdicts)
@@ -142,10 +147,11 @@ def _count_busy(state: State, evidence: _Evidence) -> MassLoss:
 def _add_idle(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
     """Add the idle holders. Those that are present speak against a cut, but show nothing about holders that exited."""
     idle = idle_holders.count(state, evidence.lost, (each.from_ms for each in evidence.spans))
-    known = busy.known + len(idle.silent)
+    idle_exits = sorted(set(evidence.idle_exits).difference(idle.silent))
+    known = busy.known + len(idle.silent) + len(idle_exits)
     if idle.present and not _is_mass_exit(state, scope, busy):
         known += idle.present
-    return busy._replace(unheard=[*busy.unheard, *idle.silent], known=known)
+    return busy._replace(unheard=[*busy.unheard, *idle.silent, *idle_exits], known=known, idle_exits=idle_exits)
 
 
 def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:

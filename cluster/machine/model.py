@@ -388,6 +388,7 @@ class IdleLoss(Record, frozen=True):
     lost_ms: int
     is_silent: bool
     """Its stream could have shown an exit, and did not."""
+    has_exited: bool
     verdict: CutVerdict = CutVerdict()
 
 

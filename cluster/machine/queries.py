@@ -471,6 +471,10 @@ class Queries:
         """See `idle_holders.awaited`."""
         return list(idle_holders.awaited(self._state))
 
+    def awaited_until_ms(self, loss: IdleLoss) -> int:
+        """Until when a silent idle holder is reported."""
+        return idle_holders.awaited_until_ms(self._state, loss)
+
     def silent_together(self) -> dict[str, int]:
         """See `cuts.count`. An open stream is no cut. The fleet's scope is empty, and may count holders again."""
         unreachable = (self._state.overdue[each.session_id] for each in self.silences() if not each.has_stream)

@@ -22,6 +22,7 @@ from garbagetruck.cluster.machine import (
     scale_ins,
     sentences,
     transitions,
+    witnesses,
 )
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.indexes import Overlap, TimerKind
@@ -235,7 +236,7 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
         drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
         attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms, drawn_in)
     else:
-        attached = _join(state, operation, resource, lease)
+        attached = _join(state, operation, witnesses.with_writer(state, resource), lease)
     if operation.lost_generation:
         attached = doubts.note_registered(state, attached, operation.lost_generation)
     if state.doubts.rows:

@@ -237,7 +237,8 @@ def _newly_silent(state: State, name: str) -> Iterator[str]:
 def renewing_holders(state: State, name: str) -> dict[str, int]:
     """A sample of the namespace's holders that still renew, each with the time of its latest renewal.
 
-    A renewal by a stream counts, because it shows that the way to the cluster is open.
+    A renewal by a stream counts, because it shows that the way to the cluster is open. One from before the
+    namespace's latest loss does not: a lease with a long TTL outlasts the proxy that it came through.
     """
     latest_ms: dict[str, int] = {}
     renewed: list[Session | Lease] = [
@@ -246,7 +247,8 @@ def renewing_holders(state: State, name: str) -> dict[str, int]:
     renewed += _leases_without_session(state, name)
     for each in renewed:
         latest_ms[each.holder] = max(latest_ms.get(each.holder, 0), each.deadline_ms - each.ttl_ms)
-    return latest_ms
+    gone_ms = departures.losses(state, name).gone_ms
+    return {holder: renewed_ms for holder, renewed_ms in latest_ms.items() if renewed_ms > gone_ms}
 
 
 def _open_sessions(state: State, name: str) -> Iterator[Session]:

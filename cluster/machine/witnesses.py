@@ -5,6 +5,8 @@ cleanup off, and neither is asked once an operator has ordered it. The release o
 the lease of another has expired, because that one may still be at work.
 """
 
+from msgspec.structs import replace
+
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.machine import transitions
 from garbagetruck.cluster.machine.model import Cause, Lease, Resource
@@ -22,6 +24,15 @@ def note_death(state: State, lease: Lease) -> None:
     """Call it just before a heartbeat lease expires. A child of its holder may go on writing."""
     if state.features.witnesses and DRAWN_NAME.search(lease.resource):
         transitions.mark_quiet(state, state.resources[lease.namespace, lease.resource], min(lease.ttl_ms, QUIET_MS_MAX))
+
+
+def with_writer(state: State, orphan: Resource) -> Resource:
+    """Carry a temporary thing's wait for a writer over a new lease. The caller stores the result."""
+    answer = state.answers.rows.get(orphan.key)
+    waits_for_writer = answer is not None and not answer.is_locked and DRAWN_NAME.search(orphan.name)
+    if waits_for_writer and state.features.timed_waits:
+        return replace(orphan, quiet_ms=QUIET_MS_MAX)
+    return orphan
 
 
 def quiet_ms(state: State, resource: Resource) -> int | None:

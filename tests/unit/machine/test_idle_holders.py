@@ -92,3 +92,24 @@ def test_i18_idle_hosts_do_not_count_where_there_are_too_many(monkeypatch):
     hosts.cut(0, 1, 2)
     hosts.run(MINUTE_MS)
     assert hosts.is_braked()
+
+
+def test_i18_stop_of_the_only_proxy_brakes_a_fleet_that_is_mostly_idle():
+    hosts = fleet(2, 4)
+    hosts.kill(*range(6))
+    hosts.run(MINUTE_MS)
+    assert not hosts.ready()
+    assert hosts.severities() == {"warning"}
+    hosts.start(*range(100, 106), has_lease=False)
+    hosts.run(2 * MINUTE_MS)
+    assert hosts.ready() == {"r0", "r1"}, "it was a deployment after all"
+
+
+def test_cut_of_idle_hosts_names_one_and_its_end():
+    hosts = fleet(0, 3)
+    hosts.cut(0, 1, 2)
+    hosts.run(MINUTE_MS)
+    (notice,) = hosts.notices()
+    assert "service-0" in notice.description
+    hosts.run(notice.ends_ms - hosts.log.at_ms)
+    assert not hosts.notices()

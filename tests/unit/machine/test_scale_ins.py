@@ -155,3 +155,14 @@ def test_things_of_a_scale_in_are_late_but_not_stuck(killed, is_stuck):
     machine = scaled_in(4, killed).log.machine
     assert ("default", Wait.BRAKE) in machine.due_since_ms({})
     assert bool(machine.stuck_since_ms({}, ())) is is_stuck
+
+
+@pytest.mark.parametrize("holder", ["service-3", "backup"])
+def test_i18_long_lease_hides_no_stopped_proxy(holder):
+    pods = scaled_in()
+    pods.log.lease("long", holder, 30 * MINUTE_MS, renewed=True)
+    pods.run(BEAT_MS)
+    pods.kill(3)
+    pods.run(3 * MINUTE_MS)
+    assert ticket_is_held(pods)
+    assert pods.severities() == {"warning"}

@@ -149,3 +149,10 @@ def test_many_locks_are_asked_less_often():
     for name in names:
         log.one(replace(log.postponing(name, again_in_ms=1_000), is_locked=True))
     assert [log.resource(each).due_ms - log.at_ms for each in ("r0", "r299")] == pytest.approx([1_000, 1_200], abs=2)
+
+
+def test_i18_brief_use_does_not_end_the_wait_for_a_writer():
+    log = released()
+    log.one(log.postponing(DRAWN, "still written"))
+    log.release(log.lease(DRAWN, "reader").id)
+    assert asked(log) == 10_000
