@@ -349,7 +349,10 @@ def resume(
 
     left = call(invocation, work)
     where, fields = _where(invocation, all_namespaces, paused=False)
-    print_done(invocation.output, fields, "namespace", f"cleanups go on {where}{', except:' if left else ''}")
+    told = f"cleanups go on {where}{', except:' if left else ''}"
+    if end_wait and any(each.kind == Wait.PAUSED for each in left):
+        told = f"the wait is ended {where}, but:"
+    print_done(invocation.output, fields, "namespace", told)
     for each in left:
         note(f"- {printable(each.description)}")
 

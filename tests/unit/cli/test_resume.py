@@ -71,7 +71,9 @@ async def test_i9_end_of_every_wait_shows_what_goes_and_lifts_no_pause(two_resto
         said = await output_of(two_restored, line, 2)
     assert all(each in said for each in ("old-a\n", "old-b\n", "b has 1 thing in doubt", "wait for tickets"))
     for _ in range(2):
-        assert "a running program" in await output_of(two_restored, f"{line} --yes --request-id once")
+        said = await output_of(two_restored, f"{line} --yes --request-id once")
+        assert "a running program" in said
+        assert "cleanups go on" not in said
     assert (machine.in_doubt(), machine.cleanups_paused) == ({}, True)
     assert "no namespace has a wait" in await output_of(two_restored, f"{line} --yes", None)
 
