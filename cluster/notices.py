@@ -70,8 +70,6 @@ PURGED_INODES_SHARE_MIN = 0.025
 """Half of the inodes that a floor keeps free."""
 BACKLOG_MS_MAX, OVERDUE_MS_MAX = 5 * MINUTE_MS, HOUR_MS
 """How long a thing may be due: if it only waits for its turn, and if something holds it back."""
-WORKER_RESTART_MS = 15_000
-"""A cleanup may wait this long for a worker that restarts, or that connects to a new leader."""
 SILENT_MS_MAX = 5 * MINUTE_MS
 CLOCK_SPEED_MIN = 0.9
 """The alerts in deploy/prometheus have the same thresholds."""
@@ -192,8 +190,7 @@ def held_back(
     if machine.reused_roots():
         yield Notice(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; the rest waits for an operator", f"{LIST} -A")
     for handler, number in absent_workers:
-        waited_ms = clock_ms - machine.oldest_ready_ms(handler)
-        yield _no_worker(handler, number, waited_ms, discards=handler in discarding)
+        yield _no_worker(handler, number, discards=handler in discarding)
     yield from _unfinished(machine)
 
 
@@ -528,12 +525,11 @@ def _namespace_brake(machine: Queries, namespace: Namespace, clock_ms: int, seve
     return Notice(Wait.BRAKE, text, f"{LIST} -n {name}", go_on, name, ends_ms=ends_ms, severity=severity)
 
 
-def _no_worker(handler: str, number: int, waited_ms: int, *, discards: bool) -> Notice:
+def _no_worker(handler: str, number: int, *, discards: bool) -> Notice:
     text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
     if discards:
         text += ", and a host that stays away is given up after the handler's absent_max"
-    ends_by_itself = discards or waited_ms < WORKER_RESTART_MS
-    severity = Severity.INFO if ends_by_itself else Severity.WARNING
+    severity = Severity.INFO if discards else Severity.WARNING
     return Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler, severity=severity)
 
 

@@ -108,12 +108,6 @@ def _stops_ended_ms(state: State, resource: Resource) -> int:
     return max((each for each in ends_ms if each <= state.clock_ms), default=0)
 
 
-def oldest_ready_ms(state: State, handler: str) -> int:
-    """Since when the handler's oldest cleanup has waited for its next attempt. 0: none does."""
-    first = (each for host in state.ready.counts_by_host(handler) for each in _first_ready(state, host))
-    return min((each.due_ms for each in first if each.cleanup and each.cleanup.handler == handler), default=0)
-
-
 def oldest_claimable_ms(state: State) -> int | None:
     """A part of that: since when the oldest cleanup waits that the state lets any worker claim."""
     waiting = (each.due_ms for each in _first_ready(state, "") if _reason(state, each, Wait.DUE, {}) is Wait.DUE)

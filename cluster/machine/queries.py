@@ -928,10 +928,6 @@ class Queries:
         """See `lateness.oldest_stuck`."""
         return lateness.oldest_stuck(self._state, missing, discarding)
 
-    def oldest_ready_ms(self, handler: str) -> int:
-        """See `lateness.oldest_ready_ms`."""
-        return lateness.oldest_ready_ms(self._state, handler)
-
     def oldest_claimable_age_ms(self, clock_ms: int) -> int:
         """See `lateness.oldest_claimable_ms`; 0 if there is none."""
         since_ms = lateness.oldest_claimable_ms(self._state)
