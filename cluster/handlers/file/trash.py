@@ -36,6 +36,7 @@ from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError, LockHeldError, try_lock
+from garbagetruck.cluster.handlers.file.permissions import trash_remedy
 from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
     OnRemoved,
@@ -296,7 +297,11 @@ class Shard:
         remains = name if self.look(name) is not None else f"{key}.{PURGING}"
         with contextlib.suppress(FileNotFoundError):  # another process has finished it
             device = device_of(os.fstat(self.descriptor))
-            empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
+            try:
+                empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
+            except PermissionError as error:
+                remedy = trash_remedy(f"{path_of(self.descriptor)}/{remains}")
+                raise PermissionError(error.errno, f"{error.strerror}{remedy}") from error
             os.rmdir(remains, dir_fd=self.descriptor)
         if self.look(remains) or self.look(f"{key}.{PURGING}"):
             raise FenceBusyError("another process is still purging it")

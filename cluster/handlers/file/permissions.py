@@ -1,0 +1,98 @@
+"""Explains a "Permission denied": finds the folder that is closed to this user, and the command that opens it.
+
+The usual cause is a program that makes its own subfolder with the umask 022, so that only its owner can delete there.
+
+- A command changes only folders. A file may be private, or have a hard link that is still in use.
+- A command runs as the folder's owner. If that user swaps a folder for a link, the command gains them nothing.
+
+All of this blocks, and changes nothing. A folder that cannot be examined gives no advice.
+"""
+
+import os
+import shlex
+import stat
+from contextlib import suppress
+from itertools import chain, islice
+from pathlib import Path
+
+from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, statuses_within
+
+USE_UMASK = "give its program the umask 007 (`UMask=0007` in its unit)"
+USE_WORKER = "if it makes private folders on purpose, see `garbagetruck docs deploy/any-user`"
+
+
+def permission_remedy(root: str, path: str) -> str:
+    """Return the advice for a `path` below the real path `root`, with a leading "; ". Empty if no folder is closed."""
+    target = Path(root, path)
+    with suppress(OSError):
+        for above in reversed(Path(path).parents[:-1]):
+            folder = Path(root, above)
+            status = folder.lstat()
+            is_open = _may_delete_in(status) if folder == target.parent else _has_rights(status, os.X_OK)
+            if not is_open:
+                return _advice(root, folder, status, with_subfolders=False)
+        if status_within := _first_closed_folder(target):
+            return _advice(root, target, status_within, with_subfolders=True)
+    return ""
+
+
+def trash_remedy(entry: str) -> str:
+    """Return the advice for a folder in the trash, which only root and this user can reach. As `permission_remedy`."""
+    with suppress(OSError):
+        if _first_closed_folder(Path(entry)):
+            command = f"sudo find {shlex.quote(entry)} -type d -exec chown {os.geteuid()} {{}} +"
+            return f"; it holds another user's folder, so run `{command}`"
+    return ""
+
+
+def _first_closed_folder(top: Path) -> os.stat_result | None:
+    """Return the status of a folder at or below `top` that this user cannot empty."""
+    own_status = top.lstat()
+    if not stat.S_ISDIR(own_status.st_mode):
+        return None
+    for status in chain([own_status], islice(statuses_within(str(top)), ENTRIES_MAX)):
+        if stat.S_ISDIR(status.st_mode) and not (_may_delete_in(status) and _has_rights(status, os.R_OK)):
+            return status
+    return None
+
+
+def _may_delete_in(folder: os.stat_result) -> bool:
+    if folder.st_mode & stat.S_ISVTX and folder.st_uid != os.geteuid():
+        return False
+    return _has_rights(folder, os.W_OK | os.X_OK)
+
+
+def _has_rights(folder: os.stat_result, needed: int) -> bool:
+    """Whether the folder's mode grants these rights. This user's own folders count as open."""
+    if folder.st_uid == os.geteuid():
+        return True
+    granted = folder.st_mode >> 3 if _is_own_group(folder.st_gid) else folder.st_mode
+    return granted & needed == needed
+
+
+def _is_own_group(gid: int) -> bool:
+    return gid == os.getegid() or gid in os.getgroups()
+
+
+def _advice(root: str, path: Path, closed: os.stat_result, *, with_subfolders: bool) -> str:
+    """`closed` is the status of `path`, or with `with_subfolders` that of any folder at or below it."""
+    cause = f"a folder of user {closed.st_uid} has the mode {stat.S_IMODE(closed.st_mode):o}"
+    changes = [["chmod", "g+rwx,a-t" if closed.st_mode & stat.S_ISVTX else "g+rwx"]]
+    if not _is_own_group(closed.st_gid):
+        root_gid = Path(root).stat().st_gid
+        if not _is_own_group(root_gid):
+            return f"; {cause}; add user {os.geteuid()} to the group {root_gid}, and restart this node or worker"
+        changes.insert(0, ["chgrp", str(root_gid)])
+    command = _command(path, closed.st_uid, changes, with_subfolders=with_subfolders)
+    is_private = not closed.st_mode & stat.S_IRWXG
+    prevention = f"{USE_UMASK}; {USE_WORKER}" if is_private else USE_UMASK
+    return f"; {cause}, so run `{command}`; to prevent this, {prevention}"
+
+
+def _command(path: Path, owner: int, changes: list[list[str]], *, with_subfolders: bool) -> str:
+    as_owner = shlex.join(["sudo", "-u", f"#{owner}"])
+    if not with_subfolders:
+        return " && ".join(f"{as_owner} {shlex.join([*change, str(path)])}" for change in changes)
+    # Each folder is opened before `find` enters it. `find` also needs a working folder that the owner may enter.
+    actions = " ".join(rf"-exec {shlex.join(change)} {{}} \;" for change in changes)
+    return f"{as_owner} env -C / find {shlex.quote(str(path))} -type d {actions}"
