@@ -254,7 +254,7 @@ async function cleanerProblem(folder, forFolders, owner = process.geteuid?.(), a
 
 /** A command that starts a worker for this user's folders, and its root. */
 async function remedyOf(choices, { endpoints, hasCredentials }) {
-  const manual = "see `garbagetruck docs any-user`";
+  const manual = "see `garbagetruck docs deploy/any-user`";
   const handlers = [...choices.matchAll(/worker (\S+) --root/g)].map((found) => found[1]);
   if (!handlers.length) {
     return `run this program as that user, or ask the operator to let you use a worker's root: ${manual}`;

@@ -305,7 +305,8 @@ def cleaner_problem(
 
 def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:
     """A command that starts a worker for this user's folders, and its root."""
-    manual, handlers = "see `garbagetruck docs any-user`", re.findall(r"worker (\S+) --root", choices)
+    manual = "see `garbagetruck docs deploy/any-user`"
+    handlers = re.findall(r"worker (\S+) --root", choices)
     if not handlers:
         return f"run this program as that user, or ask the operator to let you use a worker's root: {manual}"
     missing = [each for each in UNIT_FILES if not os.path.lexists(each)]

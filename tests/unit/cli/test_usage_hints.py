@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from garbagetruck import __version__
 from garbagetruck.cli.app import SYNONYMS, app
 from garbagetruck.cli.arguments import flags
-from tests.architecture.checkout import ROOT
+from tests.architecture.checkout import ROOT, committed_texts
 from tests.unit.cli.commands import COMMANDS
 
 
@@ -93,3 +93,10 @@ def test_ctrl_c_at_a_question_is_an_interrupt(monkeypatch, key, code):
     with pytest.raises(SystemExit) as ended:
         app(["cleanup", "discard", "a"])
     assert ended.value.code == code
+
+
+def test_every_page_that_is_advised_exists():
+    sources = "".join(text for path, text in committed_texts() if path.parts[0] != "tests")
+    names = set(re.findall(r"garbagetruck docs ([a-z][\w/-]*)\\?`", sources))
+    assert "deploy/any-user" in names
+    assert [name for name in names if run(f"docs {name}").exit_code] == []
