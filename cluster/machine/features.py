@@ -270,6 +270,8 @@ class Features:
     """A missing holder has exited once an operator has closed its session."""
     doubt_replaces_brakes = Since(12)
     """The brakes do not count holders that never came back after a restore, while their things are in doubt."""
+    moved_steps = Since(12)
+    """`moved_things` also holds for a resource with several cleanups, such as an upload's rows and its folder."""
 
 
 @lru_cache(maxsize=16)

@@ -283,8 +283,11 @@ def mark_quiet(state: State, resource: Resource, quiet_ms: int) -> None:
 
 
 def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
-    """Record that a holder saw its thing's name gone. That explains only a single cleanup. The revision stays."""
-    changed = replace(resource, moved_away=resource.steps is None, kept_as=kept_as)
+    """Record that a holder saw its thing's name gone. The revision stays."""
+    if resource.steps is not None and state.features.moved_steps:
+        changed = replace(resource, moved_away=True)  # without `kept_as`, because a keep explains only one cleanup
+    else:
+        changed = replace(resource, moved_away=resource.steps is None, kept_as=kept_as)
     _move(state, "mark_moved", resource, changed, revisions=0)
 
 

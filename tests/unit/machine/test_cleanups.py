@@ -377,6 +377,17 @@ def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineD
     assert (found.already_gone, found.looked_at, found.example) == (9, 3, "z")
 
 
+@pytest.mark.parametrize(("level", "looked_at"), [(11, 1), (12, 0)])
+def test_upload_that_its_library_removed_raises_no_alarm(level, looked_at):
+    log = MachineDriver().begin(level=level)
+    granted = log.one(replace(log.acquiring("upload", cleanup=file("rows")), later=(file("folder"),)))
+    log.one(replace(log.releasing(granted.lease.id), moved_away=True))
+    for _ in range(2):
+        log.one(log.reporting(log.claim("upload").token, ReportResult.ALREADY_GONE, "upload"))
+    found = log.machine.cleaned("default")
+    assert (found.already_gone, found.looked_at) == (1, looked_at)
+
+
 @pytest.mark.parametrize("is_leased_again", [False, True])
 def test_a_move_counts_until_the_next_acquire(log: MachineDriver, *, is_leased_again: bool) -> None:
     mover, other = (log.lease("m", cleanup=file("m")).id for _ in range(2))
