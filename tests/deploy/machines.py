@@ -5,15 +5,18 @@ machine is called `NAME.example.com`, and sees the shared roots below /srv. Debi
 delete them for newer ones.
 """
 
+import ctypes
 import os
 import re
 import secrets
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -163,6 +166,17 @@ class Machines:
 
     def path(self, name, path):
         return self.folder / name / "root" / path.lstrip("/")
+
+    def connect(self, name, port):
+        """A socket that is connected to a port on a machine's loopback."""
+
+        def in_its_network():
+            with Path("/run/netns", self._name + name).open("rb") as space:
+                assert ctypes.CDLL(None).setns(space.fileno(), 0) == 0
+            return socket.create_connection(("127.0.0.1", port), timeout=COMMAND_S_MAX)
+
+        with ThreadPoolExecutor(1) as thread:  # only that thread changes its network
+            return thread.submit(in_its_network).result()
 
     def shell(self, script, name="desk", user="ann"):
         """The command line of a login's shell. On the workstation, it has read the variables that were typed."""

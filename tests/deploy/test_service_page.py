@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import sys
-import textwrap
 import time
 import zipfile
 import zlib
@@ -16,39 +15,21 @@ from contextlib import closing
 import pytest
 
 from tests.architecture.checkout import ROOT
-from tests.cluster_fixtures.pages import COMMAND
 from tests.deploy.files import run
 from tests.deploy.machines import Machines
-from tests.deploy.terminal import pattern_of, terminal
+from tests.deploy.reader import CERTIFICATE, Reader, start_database
+from tests.deploy.terminal import terminal
 from tests.programs import program
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(1_800)]
 
-PAGE = (ROOT / "docs/guides/service.md").read_text(encoding="utf-8")
-LOOKS = re.compile(r"(curl -sS localhost|garbagetruck cleanup list|sudo journalctl)[^|]*")
-"""A reader repeats these while the work that they show is under way. Every other command gets one try."""
-LOOK_PERIOD_S = 0.5
 RESULT = '{"article": "apples", "cents": 120}\n{"article": "pears", "cents": 95}\n'
 ROWS = ["apples|120", "pears|95"]
 SCRATCH_S_MAX = 30
 LONG_GRACE_MS = 15 * 60_000
 LARGE_REPEATS = 500_000
 """The job takes seconds, so that the test can kill it halfway."""
-CERTIFICATE = """
-openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=servers -keyout private.key -out public.crt \
-    -addext subjectAltName=DNS:db.example.com,DNS:s3.example.com
-"""
-DATABASE = """
-install -o postgres -m 0600 /opt/private.key /etc/ssl/private/ssl-cert-snakeoil.key
-cp /opt/public.crt /etc/ssl/certs/ssl-cert-snakeoil.pem
-cd /etc/postgresql/*/main
-printf "listen_addresses = '*'\\nport = 5432\\nssl = on\\n" >> postgresql.conf
-echo 'hostssl all all samenet scram-sha-256' >> pg_hba.conf
-pg_ctlcluster "$(ls /etc/postgresql)" main start
-for each in trial prices cleaner; do su postgres -c "psql -c \\"CREATE ROLE $each LOGIN PASSWORD '$each-w0rd'\\""; done
-for each in trial prices; do su postgres -c "createdb --owner $each --encoding UTF8 --template template0 $each"; done
-"""
 STORE = """
 systemd-run -E MINIO_ROOT_USER=key-id -E MINIO_ROOT_PASSWORD=hush-hush -E MINIO_UPDATE=off -E MINIO_BROWSER=off \
     -E MINIO_CALLHOME_ENABLE=off -E HOME=/var/tmp /opt/minio server --address :443 --certs-dir /opt /var/lib/minio
@@ -80,7 +61,7 @@ def site(machine_root, tmp_path):
         for name in names:
             run("cp", "-r", wheels, tmp_path / "private.key", tmp_path / "public.crt", site.path(name, "/opt"))
             site.type("cp /opt/public.crt /usr/local/share/ca-certificates && update-ca-certificates", name, "root")
-        site.type(DATABASE, "db", "root")
+        start_database(site, owners=("trial", "prices"))
         shutil.copy(program("minio"), site.path("s3", "/opt"))
         site.type(STORE, "s3", "root")
         versioning = "s3.put_bucket_versioning(Bucket='prices', VersioningConfiguration={'Status': 'Enabled'})"
@@ -91,40 +72,12 @@ def site(machine_root, tmp_path):
             site.type("sudo journalctl --no-pager -o cat -n 60 -u prices@api -u prices@worker", "n1")
 
 
-class Reader:
-    """Takes the page's blocks in their order, and compares the output with what they show."""
+class ServiceReader(Reader):
+    """What the test does between the page's sections."""
 
-    def __init__(self, site, desk, n1):
-        self.site, self.desk, self.n1 = site, desk, n1
-        self.unread = list(re.finditer(r"(?ms)^```(\w*)\n(.*?)^```", PAGE))
-
-    def read_up_to(self, heading):
-        end = PAGE.index(f"# {heading}\n")
-        while self.unread and self.unread[0].start() < end:
-            kind, text = self.unread.pop(0).groups()
-            {"console": self._type, "toml": self._edit_grant, "python": self._find_in_example}[kind](text)
-
-    def _type(self, block):
-        comment, *parts = COMMAND.split(block)
-        shell = {"": self.desk, "# on n1\n": self.n1}[comment]
-        for command, shown in zip(parts[::3], (each.strip() for each in parts[2::3]), strict=True):
-            deadline_s = time.monotonic() + 60
-            while not pattern_of(shown).search(output := shell.type(command, shown)):
-                assert LOOKS.fullmatch(command), output
-                assert time.monotonic() < deadline_s, output
-                time.sleep(LOOK_PERIOD_S)
-            assert not re.search(r"Traceback|Error:|needs a restart", output), output
-
-    def _find_in_example(self, code):
-        assert textwrap.indent(code, 8 * " ") in (ROOT / "examples/price_lists/app.py").read_text()
-
-    def _edit_grant(self, line):
-        file = self.site.desk / "prices/production/grants.toml"
-        (old,) = re.findall(r"(?ms)^\[app\]$.*?^(cleanups = .*?\n)", file.read_text())
-        assert line.startswith(old.removesuffix("]\n")), "the page only adds to what `init` writes"
-        file.write_text(file.read_text().replace(old, line))
-
-    # -- What the test does between the sections -----------------------------------------------------------------------
+    page = "docs/guides/service.md"
+    examples = ("examples/price_lists/app.py",)
+    looks = re.compile(r"(curl -sS localhost|garbagetruck cleanup list|sudo journalctl)[^|]*")
 
     def sql(self, query):
         return self.desk.type(f'psql "$PRICES_URL" -Atc "{query}"').split()
@@ -199,7 +152,7 @@ def test_the_page_works_as_printed(site):
     with terminal(site, "desk") as desk, terminal(site, "n1") as n1:
         desk.type(GIVEN)
         n1.type("CHECKOUT=/opt/checkout")
-        reader = Reader(site, desk, n1)
+        reader = ServiceReader(site, desk, n1)
         reader.read_up_to("Recover from a mistake")
         assert (site.desk / "prices/results/monday.jsonl").read_text() == RESULT
         assert reader.has_result("monday", RESULT)
