@@ -8,7 +8,7 @@ from garbagetruck.v1 import temporary_pb2 as garbagetruck_dot_v1_dot_temporary__
 
 class TemporaryServiceStub:
     """Tells a client what to lease, so that its program needs to know only paths and URLs. The leases themselves are
-    ordinary ones, which LeaseService acquires and releases.
+    ordinary ones, which LeaseService acquires and releases. docs/reference/protocol.md gives the order of the calls.
     """
 
     def __init__(self, channel):
@@ -46,7 +46,7 @@ class TemporaryServiceStub:
 
 class TemporaryServiceServicer:
     """Tells a client what to lease, so that its program needs to know only paths and URLs. The leases themselves are
-    ordinary ones, which LeaseService acquires and releases.
+    ordinary ones, which LeaseService acquires and releases. docs/reference/protocol.md gives the order of the calls.
     """
 
     def FindFolder(self, request, context):
@@ -139,7 +139,7 @@ def add_TemporaryServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class TemporaryService:
     """Tells a client what to lease, so that its program needs to know only paths and URLs. The leases themselves are
-    ordinary ones, which LeaseService acquires and releases.
+    ordinary ones, which LeaseService acquires and releases. docs/reference/protocol.md gives the order of the calls.
     """
 
     @staticmethod

@@ -14,7 +14,7 @@ GRPC_VERSION: str
 
 class TemporaryServiceStub:
     """Tells a client what to lease, so that its program needs to know only paths and URLs. The leases themselves are
-    ordinary ones, which LeaseService acquires and releases.
+    ordinary ones, which LeaseService acquires and releases. docs/reference/protocol.md gives the order of the calls.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -53,7 +53,7 @@ class TemporaryServiceStub:
 
 class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Tells a client what to lease, so that its program needs to know only paths and URLs. The leases themselves are
-    ordinary ones, which LeaseService acquires and releases.
+    ordinary ones, which LeaseService acquires and releases. docs/reference/protocol.md gives the order of the calls.
     """
 
     @_abc_1.abstractmethod
