@@ -51,7 +51,7 @@ from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
-from garbagetruck.client.temporary import places, results, scratch
+from garbagetruck.client.temporary import buffers, places, results, scratch
 from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_loop
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
@@ -113,11 +113,14 @@ class Held:
 class AsyncTemporary(Protocol):
     """How `async with` sees a `Temporary`: its methods are awaited."""
 
-    path: Path
-    bucket: str
-    key: str
-    lease: Lease | None
-
+    @property
+    def path(self) -> Path: ...
+    @property
+    def bucket(self) -> str: ...
+    @property
+    def key(self) -> str: ...
+    @property
+    def lease(self) -> Lease | None: ...
     def __fspath__(self) -> str: ...
     def __truediv__(self, name: str | os.PathLike[str]) -> Path: ...
     async def keep(self, *, timeout: float | None = None) -> None: ...
@@ -397,7 +400,7 @@ class Temporary(ShortTracebacks, ABC):
             ticket = await self._run(self._make_ticket(lease, asked, timeout))
             if not places.is_in_bucket(self._entered_place()) and (writing := await self._open_files()):
                 self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
-                results.flush(writing)  # not on a thread, where its references to half-built objects break the program
+                buffers.flush(writing)  # not on a thread, because a text file is not thread-safe
         except (Refused, Unavailable, LeaseLost):
             raise
         except BaseException:
@@ -848,7 +851,7 @@ class Existing(Temporary):
         self._location, self._takes_over = str(named) if isinstance(named, Temporary) else named, takes_over
         text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
         text = str(text) if isinstance(text, Path) and not takes_over else text
-        if isinstance(text, str) and (takes_over or _is_ticket(text)):
+        if isinstance(text, str) and (takes_over or is_ticket(text)):
             self._ticket = text.strip()
         if takes_over and not self._ticket:
             raise invalid("ticket", f"is {named!r}; give the text that hand_over returned")
@@ -912,8 +915,13 @@ class Existing(Temporary):
                 return
 
 
-def _is_ticket(text: str) -> bool:
-    """Also one that is cut short, or has quotes around it. The node then says what is wrong with it."""
+def held_by(block: Temporary) -> Held:
+    """Return what an entered block protects. It is for the command line, and so is no method."""
+    return block._held[-1]  # noqa: SLF001
+
+
+def is_ticket(text: str) -> bool:
+    """Whether `use` takes this for a ticket. One that is cut short or quoted counts, and the node refuses it."""
     is_name = TICKET_PREFIX in text and "/" not in text and os.sep not in text
     is_in_message = text.startswith(("{", "[", "(")) and TICKET.search(text)
     return bool(((is_name or is_in_message) and not os.path.lexists(text)) or TICKET.fullmatch(text.strip()))

@@ -5,27 +5,24 @@ that writes to the temporary name would then change the kept file. The functions
 """
 
 import errno
-import gc
-import io
 import os
 import re
 import shutil
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
 from garbagetruck.base.mounts import mount_id
-from garbagetruck.base.nfs import is_nfs, steps_of
+from garbagetruck.base.nfs import steps_of
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
 
 PERMISSIONS = 0o777
 """What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""
-BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 LOOK_ENTRIES_MAX = 100_000
 
 
@@ -77,18 +74,6 @@ def descriptors_writing(thing: Path) -> Iterator[tuple[int, str] | None]:
                 is_within = f"{file}/".startswith(f"{real}/") and os.path.lexists(file)
                 is_writing = is_within and link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR
                 yield (int(link.name), file) if is_writing else None
-
-
-def flush(descriptors: Collection[int]) -> None:
-    """Write what `open` has buffered for these. Python has no list of its open files, except the collector's."""
-    for each in gc.get_objects():
-        if type(each) in BUFFERS:
-            with suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
-                if each.fileno() in descriptors:
-                    each.flush()
-    for each in filter(os.path.isfile, descriptors):  # it may be a pipe, or closed by now
-        if is_nfs(os.fstat(each).st_dev):  # another machine sees only what the server has
-            os.fsync(each)
 
 
 def drawn_behind_links(thing: Path, stays: bool) -> dict[Path, Path]:
