@@ -15,7 +15,7 @@ from contextvars import copy_context
 from typing import Any, Concatenate, ParamSpec
 
 from garbagetruck.base.forking import ForkStep, at_fork
-from garbagetruck.client.connection.portal import SyncMethod
+from garbagetruck.client.connection.portal import SyncMethod, sync_method
 
 P = ParamSpec("P")
 
@@ -29,7 +29,7 @@ class _Terminated(BaseException):
 
 def in_foreground(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]) -> SyncMethod[P, None]:
     """Make a method that blocks until the asynchronous one ends, or the program is told to stop."""
-    return SyncMethod(method, lambda _, coroutine: _run(coroutine))
+    return sync_method(method, lambda _, coroutine: _run(coroutine))
 
 
 def _run(coroutine: Coroutine[Any, Any, None]) -> None:

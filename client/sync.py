@@ -15,7 +15,7 @@ from typing_extensions import override
 from garbagetruck.client.calls.leases import One
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
-from garbagetruck.client.connection.caller import Listing, Page, hiding
+from garbagetruck.client.connection.caller import Listing, Page, declared, hiding
 from garbagetruck.client.connection.credentials import Tls, Token
 from garbagetruck.client.connection.portal import (
     Portal,
@@ -261,6 +261,13 @@ class SyncSessionContext(SyncContext[Session, SyncSession]):
 @hiding("portal", "wrapped")
 class SyncTruck(SyncWrapper[Truck]):
     """A client for one namespace of a cluster. `with` connects and disconnects."""
+
+    sessions = declared(SyncSessions)
+    resources = declared(SyncResources)
+    cleanups = declared(SyncCleanups)
+    namespaces = declared(SyncNamespaces)
+    snapshots = declared(SyncSnapshots)
+    access = declared(SyncAccess)
 
     def __init__(self, portal: Portal, truck: Truck) -> None:
         super().__init__(portal, truck)

@@ -23,7 +23,7 @@ from garbagetruck.client.connection import (
     Incarnation,
     incarnation_of_answer,
 )
-from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, hiding, seconds
+from garbagetruck.client.connection.caller import Caller, Listing, Openable, consistency, declared, hiding, seconds
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import addresses_of
 from garbagetruck.client.connection.outage import Outage, read_fail_fast, shared_outage
@@ -53,6 +53,13 @@ SILENCE_S_MAX = 30.0
 @hiding("attach", "keeps", "leasing", "note_release", "register_anew")
 class Truck(Leases, TemporaryCalls, Openable):
     """A client for one namespace of a cluster. Use it on the event loop on which it was entered."""
+
+    sessions = declared(Sessions)
+    resources = declared(Resources)
+    cleanups = declared(Cleanups)
+    namespaces = declared(Namespaces)
+    snapshots = declared(Snapshots)
+    access = declared(Access)
 
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)

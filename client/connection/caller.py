@@ -246,6 +246,10 @@ class Caller:
             raise FeatureNotEnabled(f"{feature} needs feature level {level}; {remedy_for_low_level(voters)}")
         return deadline - loop.time()
 
+    def set_default_holder(self, holder: str) -> None:
+        """Name the holder of all later calls and blocks, as `lease exec --holder` does."""
+        self._holder = holder
+
     async def default_holder(self, timeout: float | None) -> str:
         """See `Truck.default_holder`."""
         if not self._holder:
@@ -304,6 +308,11 @@ def hiding(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
         return kind
 
     return decorate
+
+
+def declared(kind: type[ItemT]) -> ItemT:
+    """Declare an attribute that `__init__` sets to a `kind`, so that `create_autospec` finds it on the class."""
+    return cast("ItemT", kind)
 
 
 def consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:

@@ -9,15 +9,16 @@ This module knows nothing of leases, sessions or calls.
 """
 
 import asyncio
+import inspect
 import sys
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from contextvars import copy_context
-from functools import partial, wraps
+from functools import WRAPPER_ASSIGNMENTS, partial
 from types import TracebackType
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from garbagetruck.client.connection.process import CHECK_S, PROCESS, ClientThread, is_forked, logger, may_wait
@@ -26,6 +27,7 @@ from garbagetruck.client.errors import OutcomeUnknown
 
 T = TypeVar("T")
 S = TypeVar("S")
+ResultT_co = TypeVar("ResultT_co", covariant=True)
 P = ParamSpec("P")
 
 Leave = Callable[[BaseException | None], Awaitable[bool | None]]
@@ -349,26 +351,34 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
         return None
 
 
-class SyncMethod(Generic[P, S]):
-    """A method of a `SyncWrapper`, made from one of the object that it wraps."""
+class SyncMethod(Protocol[P, ResultT_co]):
+    """How a type checker sees the result of `sync_method`."""
 
-    def __init__(self, method: Callable[..., Any], act: Callable[[SyncWrapper[Any], Any], S]) -> None:
-        self._method = method
-        self._act = act
-        self.__doc__ = method.__doc__
+    def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]], /) -> Callable[P, ResultT_co]: ...
 
-    def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]]) -> Callable[P, S]:
-        @wraps(self._method)
-        def bound(*args: P.args, **kwargs: P.kwargs) -> S:
-            with short_traceback:
-                return self._act(wrapper, self._method(wrapper.wrapped, *args, **kwargs))
 
-        return bound
+def sync_method(
+    method: Callable[Concatenate[Any, P], Any], act: Callable[[SyncWrapper[Any], Any], S]
+) -> SyncMethod[P, S]:
+    """Make a method of a `SyncWrapper` from one of the object that it wraps. `act` gets that one's result.
+
+    It is a plain function, because `unittest.mock` takes nothing else for a method. It has no `__wrapped__`, behind
+    which `mock` would find a coroutine function.
+    """
+
+    def call(self: SyncWrapper[Any], /, *args: P.args, **kwargs: P.kwargs) -> S:
+        with short_traceback:
+            return act(self, method(self.wrapped, *args, **kwargs))
+
+    for name in WRAPPER_ASSIGNMENTS:
+        setattr(call, name, getattr(method, name))
+    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]  # read by inspect
+    return cast("SyncMethod[P, S]", call)
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
     """Make a method that blocks until the asynchronous one is done."""
-    return SyncMethod(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
+    return sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
 def blocking_as(
@@ -381,17 +391,17 @@ def blocking_as(
     def act(wrapper: SyncWrapper[Any], coroutine: Awaitable[T]) -> S:
         return wrap(wrapper.portal, wrapper.portal.run(coroutine, partial(undo, wrapper.wrapped)))
 
-    return SyncMethod(method, act)
+    return sync_method(method, act)
 
 
 def plain_as(method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]) -> SyncMethod[P, S]:
     """Make a method from one that needs no `await`; `wrap` converts the result."""
-    return SyncMethod(method, lambda wrapper, result: wrap(wrapper.portal, result))
+    return sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
 
 def iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
     """Make a method that returns an iterator in place of an asynchronous one."""
-    return SyncMethod(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
+    return sync_method(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
 
 
 def entering(
@@ -400,7 +410,7 @@ def entering(
     undo: Callable[[Any, T], object],
 ) -> SyncMethod[P, SyncContext[T, S]]:
     """Make a method that returns a context manager in place of an asynchronous one. `undo`: as for `blocking_as`."""
-    return SyncMethod(
+    return sync_method(
         method, lambda wrapper, context: SyncContext(wrapper.portal, context, wrap, partial(undo, wrapper.wrapped))
     )
 
