@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from garbagetruck import __version__
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import printable, without_tickets
 from garbagetruck.cli.arguments.conversion import spare_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.exits import Exit, UsageError
@@ -174,8 +174,17 @@ def _printable_errors() -> Iterator[None]:
         yield
     except Exception as error:
         if hasattr(error, "show") and hasattr(error, "message") and type(error).__name__ != "NoArgsIsHelpError":
-            error.message = printable(error.message)
+            error.message = printable(without_tickets(error.message))
         raise
+
+
+def _flag_with_several_values(command: Any, words: list[str]) -> str:
+    """Return a repeatable flag that is followed by two values, as in `--root /a /b`, or "" if there is none."""
+    repeatable = {flag for each in command.params if each.multiple for flag in each.opts}
+    for flag, second_value in zip(words, words[2:], strict=False):
+        if flag in repeatable and not second_value.startswith("-"):
+            return flag
+    return ""
 
 
 class Root(TyperGroup):
@@ -263,6 +272,8 @@ class Root(TyperGroup):
             variable = parameter.envvar or "_".join([ENV_PREFIX, *path, str(parameter.name)]).upper().replace("-", "_")
             if os.environ.get(str(variable)):
                 return f"Check the variable {variable}."
+        if "unexpected extra argument" in str(error) and (flag := _flag_with_several_values(command, rest)):
+            return f"Repeat {flag} for each value."
         if "--" in rest or all(isinstance(each, TyperOption) for each in command.params):
             return ""
         dashed = any(re.match(r"-[^-].", word) and before[:2] != "--" for before, word in pairwise(["", *rest]))

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from garbagetruck.base.waits import Wait
+from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.output.advice import quoted
@@ -69,6 +70,8 @@ def _cleanup_from_text(text: str) -> Cleanup:
             f"{quoted(cleanup_argument(Cleanup(cleanup.handler, **meant)))}; "
             f"or, if {key} is meant to be all of that: {quoted(cleanup_argument(cleanup))}"
         )
+    if lists.has_another_cleanup(value):
+        lists.warn_of_list(text, "--cleanup", "cleanup", "repeat --cleanup for each")
     return cleanup
 
 

@@ -20,6 +20,7 @@ import typer
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.moments import Moment, MomentError, parse_moment
 from garbagetruck.base.printing import printable
+from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.exits import Exit
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
@@ -118,6 +119,8 @@ def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[s
             raise typer.BadParameter(f"{flag} {text!r}: write key=value")
         if key in labels:
             raise typer.BadParameter(f"{flag} {key!r} is given twice")
+        if lists.has_another_label(value):
+            lists.warn_of_list(text, flag, "label", "repeat --label for each")
         labels[key] = value
     return labels
 
@@ -131,6 +134,8 @@ def choices(noun: str, known: Sequence[str], which: str = "with this", more: str
 def read_choices(texts: list[str] | None, known: list[str], noun: str) -> list[str]:
     """Check the values of the repeated flag `--NOUN`."""
     for text in texts or ():
+        if lists.is_list_of_words(text):
+            raise typer.BadParameter(lists.list_problem(text, f"repeat --{noun} for each"), param_hint=f"--{noun}")
         if text not in known:
             problem = f"{text!r} is not a valid {noun}; choose from {', '.join(known)}"
             raise typer.BadParameter(problem, param_hint=f"--{noun}")

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Self
 
 from garbagetruck.base.hosts import HostError, host_id
+from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.client import Cleanup, Truck
 from garbagetruck.client.errors import PermissionDenied, Unauthenticated
@@ -21,6 +22,8 @@ class Hosting:
 
     @classmethod
     def of(cls, root: str) -> Self:
+        if is_list_of_folders(root):
+            raise UsageError(list_problem(root, "name one folder"), flag="--root")
         try:
             return cls(root and host_id(root))
         except HostError as error:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from garbagetruck.cli.arguments.flags import examples_text
+from garbagetruck.cli.arguments.lists import is_list_of_words
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import fail, note, say
 
@@ -282,7 +283,10 @@ def ensure_certificates(folder: Path, clients: list[str]) -> None:
 def _check_names(names: Iterable[str]) -> None:
     for name in names:
         if not _NAME.fullmatch(name):
-            raise typer.BadParameter(f"{name!r} is not a name: use letters, digits, dots, underscores and dashes")
+            problem = f"{name!r} is not a name: use letters, digits, dots, underscores and dashes"
+            if is_list_of_words(name):
+                problem += ". It looks like a list; to give several names, repeat the option"
+            raise typer.BadParameter(problem)
 
 
 @contextmanager

@@ -5,6 +5,8 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation, command, duration, read_labels
 from garbagetruck.cli.commands.lease import Grace, Labels
 
@@ -43,6 +45,8 @@ def run(  # typer reads flags from parameters
     from garbagetruck.client.world import program_labels
 
     parent = (os.environ.get("GARBAGETRUCK_DIR") or None) if dir is None else dir
+    if parent and not parent.startswith(BUCKET_SCHEME) and lists.is_list_of_folders(parent):
+        lists.warn_of_list(parent, "--dir", "folder", "choose one of them")
     grace_s = None if grace is None else grace / 1_000
     labels = read_labels(label) or program_labels(argv[0])
     code = run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=labels, fallback=fallback)

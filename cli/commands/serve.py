@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.cli.arguments.flags import duration, examples_text
+from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.commands.config import TAKES_SETTINGS, ConfigFile, check_grants_file, ensure_certificates, load
 from garbagetruck.cli.output.render import fail, note
 
@@ -121,6 +122,9 @@ def up(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     from garbagetruck.cluster.local.layout import TLS_FOLDER, UpOptions
     from garbagetruck.cluster.local.supervisor import up as run
 
+    for root in map(str, file_root or ()):
+        if is_list_of_folders(root):
+            raise typer.BadParameter(list_problem(root, "repeat it for each folder"), param_hint="--file-root")
     options = UpOptions(
         data_dir=data_dir,
         nodes=nodes,

@@ -16,6 +16,7 @@ from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.arguments.flags import CONFIRMATION, LOCAL, Invocation, Output, chooser, command, moment, period
+from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, Progress, fail, local_time, note
@@ -155,6 +156,8 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 def _opened(root: str) -> Iterator[RootTrash]:
     if not root:
         raise typer.BadParameter("is empty; name a folder", param_hint="--root")
+    if is_list_of_folders(root):
+        fail(f"--root: {list_problem(root, 'run the command once for each root')}")
     try:
         with root_trash(root) as trash:
             if not trash.exists:

@@ -12,6 +12,7 @@ import typer
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration
+from garbagetruck.cli.arguments.lists import is_list_of_folders, list_problem
 from garbagetruck.cli.calling import Notes, call
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.render import fail, note, print_line
@@ -91,8 +92,8 @@ def worker(  # typer reads flags from parameters
     """
     if not argv and (root is None or "--" in context.meta["typed"][1]):
         raise typer.BadParameter("write a COMMAND after --, or give only --root to remove files below that folder")
-    if root == "":
-        raise typer.BadParameter("is empty; name a folder", param_hint="--root")
+    if root is not None:
+        _check_root(root)
     if kill_after is not None and not argv:
         raise typer.BadParameter("needs a COMMAND to stop; leave it out", param_hint="--kill-after")
     if trash:
@@ -116,6 +117,13 @@ def worker(  # typer reads flags from parameters
         fail(f"--root: {error}")
     finally:
         logger.removeHandler(notes)
+
+
+def _check_root(root: str) -> None:
+    if not root:
+        raise typer.BadParameter("is empty; name a folder", param_hint="--root")
+    if is_list_of_folders(root):
+        fail(f"--root: {list_problem(root, 'start one worker for each folder')}")
 
 
 def _check_arguments(argv: list[str]) -> None:

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import tomlkit
 
+from garbagetruck.cli.arguments.lists import is_list_of_words, list_problem
 from garbagetruck.cli.exits import UsageError
 
 HOST_CHARACTERS_MAX, NODE_ID_CHARACTERS_MAX = 253, 64
@@ -107,6 +108,8 @@ def _host_of(name: str) -> str:
         address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
         if not (address.is_unspecified or "%" in name or getattr(address, "ipv4_mapped", None)):
             return str(address)
+    if is_list_of_words(name):
+        raise UsageError(list_problem(name, "repeat --node for each machine"), "--node")
     remedy = "write a DNS name or an IP address, without a user, a port or a zone"
     raise UsageError(f"{name!r} is no machine's name; {remedy}", "--node")
 

@@ -23,6 +23,7 @@ from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
 from garbagetruck.base.files import is_there
+from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine, operator_folder
 from garbagetruck.cli.setup.choices import SCRATCH, node_id_of
@@ -31,6 +32,7 @@ from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
 from garbagetruck.cluster.handlers.file.handler import configured_roots
 
+REPEAT_ROOT = "repeat --root for each folder"
 CLUSTER = "cluster.toml"
 FOUNDER = "founder"
 # Releases have offered these names here.
@@ -74,6 +76,8 @@ class Folder(OperatorFolder):
 
     def create(self, roots: Sequence[str], scratch: str) -> None:
         """Plan the sources of a new cluster."""
+        for root in roots:
+            check_new_root(root, "--root", REPEAT_ROOT)
         cluster_id = self._begin_cluster(self.path.resolve().name)
         self._append(CLUSTER, choices.cluster_tables(cluster_id, roots, has_scratch=bool(scratch)))
         proofs = {each: self._new_token(each) for each in ("admin", "app", "worker")}
@@ -81,6 +85,7 @@ class Folder(OperatorFolder):
 
     def require_roots(self, roots: Sequence[str]) -> None:
         if missing := [each for each in roots if each not in self._roots()]:
+            check_new_root(missing[0], "--root", REPEAT_ROOT)
             remedy = f"add it to a handler in {self.path / CLUSTER}, and to `cleanups` in {self.path / GRANTS}"
             raise UsageError(f"only the first `init` sets roots, and {missing[0]} is not one; {remedy}", "--root")
 
@@ -89,6 +94,7 @@ class Folder(OperatorFolder):
         handler = HANDLERS.parse(self._tables(CLUSTER).get("handlers", {})).get("tmp")
         if isinstance(handler, dict) and handler.get("roots") == [root]:
             return False
+        check_new_root(root, "--scratch", "name one folder")
         if root in self._roots():
             raise UsageError(f"{root} is a root already; name a folder of its own", "--scratch")
         grant = self._tables(GRANTS).get(SCRATCH)  # an interrupted run may have added it

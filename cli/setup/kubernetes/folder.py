@@ -20,6 +20,7 @@ from typing import Any
 from typing_extensions import override
 
 from garbagetruck.base import reading
+from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine
 from garbagetruck.cli.setup.kubernetes import manifests, node_config, values
@@ -83,6 +84,7 @@ class KubernetesFolder(OperatorFolder):
 
     def create(self, release: Release, image: Image, claim: str, user: User, root: str) -> None:
         """Plan the sources of a new cluster."""
+        check_new_root(root, "--root", f"name one folder, and add more roots in {VALUES}")
         self.release = release
         self._choices = values.choices_of(image, claim, user)
         self.cluster_id = self._begin_cluster(release.name)
@@ -91,6 +93,7 @@ class KubernetesFolder(OperatorFolder):
 
     def require_roots(self, roots: Sequence[str]) -> None:
         if missing := [each for each in roots if each not in self._roots()]:
+            check_new_root(missing[0], "--root", "name one folder")
             remedy = f"add it to a handler in {self.path / VALUES}, and to `cleanups` in {self.path / GRANTS}"
             raise UsageError(f"only the first `init` sets the root, and {missing[0]} is not one; {remedy}", "--root")
 
