@@ -28,14 +28,19 @@ from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, PASSED_ON, Order
 from garbagetruck.cli.processes.run_warnings import Warnings
-from garbagetruck.cli.processes.wrapped_command import SAME_SIGNAL_S, Receiver, SignalState, WrappedCommand
+from garbagetruck.cli.processes.wrapped_command import (
+    NO_DEADLINE_MS,
+    SAME_SIGNAL_S,
+    Receiver,
+    SignalState,
+    WrappedCommand,
+)
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
 from garbagetruck.client.temporary import places, scratch
 
 LOOK_S_MIN, LOOK_S_MAX = 0.2, 60.0
 """Between two looks for another user's process. The time doubles, because a server changes its user early."""
-NO_DEADLINE_MS = 1 << 62
 SILENT_WAIT_S = 1.0
 """A process that outlives the command is named after this time. Helpers often end a moment after their program."""
 
@@ -100,7 +105,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         except OSError as error:
             raise invalid("dir", f"{error.filename} cannot be made: {error.strerror}; check its folder") from error
         self._warnings = Warnings(folder.path)
-        self._warnings.before_start(self.argv)
+        self._warnings.before_start(self.argv, self.variables)
         return folder.lease
 
     @override
@@ -148,8 +153,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         os.setsid()  # only now, because the command has to inherit the job's group
         super()._on_start(command)
         if lease := self._block.lease:
-            self._watching = asyncio.create_task(lease.lost.wait())  # it ends with the loop
-            self._watching.add_done_callback(lambda _: self._lose(lease.lost.reason))
+            self._watch_for_loss(lease)
 
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:

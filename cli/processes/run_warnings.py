@@ -1,4 +1,6 @@
-"""Says where the TMPDIR of `garbagetruck run` does not serve as /tmp does: it is private, and its path is longer.
+"""Says where the TMPDIR of `garbagetruck run` does not serve as /tmp does, or is ignored.
+
+The folder is private, its path is longer, and Java does not read the variable.
 
 Each warning needs a sign that it concerns this command, and comes at most once. The command line is read beforehand.
 What that does not show is said once it is seen. Nothing here changes the folder. The methods block.
@@ -7,7 +9,7 @@ What that does not show is said once it is seen. Nothing here changes the folder
 import os
 import pwd
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -15,6 +17,7 @@ from pathlib import Path
 
 from garbagetruck.cli.output.render import note
 from garbagetruck.cli.processes import guardian
+from garbagetruck.cli.processes.command_lines import programs_in
 
 SOCKET_BYTES_MAX = 107
 CHROMIUM_BYTES, SSH_BYTES, PYTEST_BYTES, NAME_BYTES = 45, 58, 52, len("/server.sock")
@@ -24,6 +27,12 @@ TAKE_A_USER_FLAG = frozenset({"setpriv", "gunicorn", "uwsgi", "celery"})
 USER_FLAGS = frozenset({"-u", "--user", "--uid", "--reuid"})
 NEED_NO_WARNING = frozenset({"chown", "chmod", "setfacl", "-", "-l", "--login", "--reset-env"})
 """The command opens the folder by itself, or the other user does not get the variable."""
+JAVA_OPTION = "-Djava.io.tmpdir"
+JAVA_VARIABLES = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
+JAVA_REMEDY = (
+    r"""sh -c 'export JAVA_TOOL_OPTIONS="$JAVA_TOOL_OPTIONS -Djava.io.tmpdir=\"$TMPDIR\""; exec "$@"' - COMMAND"""
+)
+"""The variable serves wherever `java` stands in the command. Only a shell within `run` knows TMPDIR."""
 
 
 @dataclass
@@ -32,7 +41,7 @@ class Warnings:
     of_sockets: bool = False
     of_user: bool = False
 
-    def before_start(self, argv: Sequence[str]) -> None:
+    def before_start(self, argv: Sequence[str], variables: Mapping[str, str]) -> None:
         line = " ".join(argv)
         words = re.split(r"[\s=:;]+", line)
         if any(Path(each).name == "pytest" for each in words) and "--basetemp" not in words:
@@ -41,6 +50,7 @@ class Warnings:
             self._check_room(SSH_BYTES, "ssh's ControlPath")
         self._check_room(CHROMIUM_BYTES, "it")
         self._check_user(next(_users_named(words), 0))
+        _check_java(argv, variables)
 
     def while_running(self) -> None:
         for pid in guardian.descendants():
@@ -86,6 +96,13 @@ class Warnings:
             variables = Path(f"/proc/{pid}/environ").read_bytes()
             return b"PATH=" in variables and bytes(self.folder) not in variables
         return False
+
+
+def _check_java(argv: Sequence[str], variables: Mapping[str, str]) -> None:
+    options = [*argv, *(variables.get(name, "") for name in JAVA_VARIABLES)]
+    has_option = any(JAVA_OPTION in each for each in options)
+    if not has_option and "java" in programs_in(argv):
+        note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; to change that, run `{JAVA_REMEDY}`")
 
 
 def _users_named(words: Sequence[str]) -> Iterator[int]:

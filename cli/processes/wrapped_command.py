@@ -41,6 +41,7 @@ SAME_SIGNAL_S = 0.2
 IGNORED_BY_PYTHON = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
 """Python ignores these from its start, so nobody can tell what the caller had chosen."""
 HARMLESS = frozenset({signal.SIGWINCH, signal.SIGURG})
+NO_DEADLINE_MS = 1 << 62
 
 
 class Receiver(Enum):
@@ -203,6 +204,11 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         self._command = command
         if self._first_signal.done():
             command.order(Order.SIGNAL, self._first_signal.result())
+
+    def _watch_for_loss(self, lease: Lease) -> None:
+        """End the command once a block's lease is lost."""
+        self._watching = asyncio.create_task(lease.lost.wait())  # it ends with the loop
+        self._watching.add_done_callback(lambda _: self._lose(lease.lost.reason))
 
     def _lose(self, reason: str) -> None:
         """End every process of a running command. The first reason is kept."""

@@ -285,6 +285,17 @@ def test_no_warning_unless_another_user_gets_tmpdir(bench, script):
 
 
 @long
+def test_remedy_for_java_works_as_printed(bench):
+    java = [str(program("java")), "-XshowSettings:properties", "-version"]
+    _, _, err = bench.run("--", *java)
+    assert "java.io.tmpdir = /tmp\n" in err
+    remedy = re.search("`(.*) COMMAND`", err)[1]
+    _, _, err = bench.run("--", *shlex.split(remedy), *java)
+    assert re.search(r"java.io.tmpdir = \S+/gt0\w+\n", err)
+    assert "Warning" not in err
+
+
+@long
 def test_workers_root(bench):
     (root := bench.home / "w").mkdir()
     worker = bench.spawn(*GARBAGETRUCK, "worker", "host", "--root", "w")
