@@ -14,6 +14,8 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import without_tickets
+from garbagetruck.base.tickets import resembles_ticket, ticket_as_name_warning
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import about, read_cleanups
 from garbagetruck.cli.arguments.flags import (
@@ -40,6 +42,8 @@ from garbagetruck.cli.output.render import Column, fail, note, print_done, print
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused, SessionEnded
+from garbagetruck.client.temporary.functions import TTL_S_DEFAULT
+from garbagetruck.client.world import program_labels
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 
@@ -152,6 +156,7 @@ def acquire(
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
     wanted = invocation.wanted(ttl)
+    _warn_of_tickets([resource, *(more or ())])
     if more:
         _acquire_existing(invocation, [resource, *more], **wanted)
         return
@@ -162,6 +167,12 @@ def acquire(
 
     fields = call(as_sign_of_life(invocation), work)
     print_one(invocation.output, fields, (*COLUMNS, Column("KEPT")) if fields["kept"] else COLUMNS, "id")
+
+
+def _warn_of_tickets(names: Sequence[str]) -> None:
+    if any(map(resembles_ticket, names)):
+        remedy = 'run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup'
+        note(f"Warning: {ticket_as_name_warning(remedy)}")
 
 
 def _acquire_existing(invocation: Invocation, names: list[str], **wanted: Any) -> None:
@@ -399,13 +410,17 @@ def _print_each(
         "garbagetruck lease exec uploads/42 --ttl 30s --existing -- ./scan-for-viruses",
         "garbagetruck lease exec scratch/7 --ttl 30s --cleanup file:path=scratch/7 --resume -- ./long-job",
         "garbagetruck lease exec builds/7 --ttl 10s --cleanup file:path=7.tar --keep-resource -- ./build 7.tar",
+        "garbagetruck lease exec TICKET -- sh -c 'wc -l \"$GARBAGETRUCK_PATH\"'",
     ],
 )
 def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Acquiring,
-    resource: Resource,
+    context: typer.Context,
+    resource: Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource, or a ticket.")],
     argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
-    ttl: Ttl,
+    ttl: Annotated[
+        int | None, duration(help="How long the lease lives without a renewal. Required, but 10s for a ticket.")
+    ] = None,
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")
     ] = False,
@@ -423,6 +438,9 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     GARBAGETRUCK_RESOURCE, GARBAGETRUCK_ENDPOINTS and GARBAGETRUCK_NAMESPACE. The lease is renewed after each third of
     its TTL. A lease is not a lock: a second COMMAND can run at the same time.
 
+    Given a ticket and no --cleanup, it protects the ticket's file as `use` does, and leaves the ticket open. COMMAND
+    finds the file's path or URL in GARBAGETRUCK_PATH. If the file is gone, the exit code is 4.
+
     Signals are passed on. If the lease is lost, or COMMAND exits after SIGINT, SIGTERM, SIGHUP or SIGQUIT, all its
     processes get SIGTERM and later SIGKILL. They are also killed if this process is.
 
@@ -430,7 +448,18 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     lost, or the keep failed.
     """
     from garbagetruck.cli.processes.lease_exec import LeasedCommand
+    from garbagetruck.cli.processes.ticket_exec import is_ticket
 
+    if not invocation.cleanup and is_ticket(resource):
+        options = {
+            "kill_after_s": kill_after / 1_000,
+            "pass_credentials": pass_credentials,
+            "keep_resource": keep_resource,
+        }
+        raise typer.Exit(_exec_with_ticket(invocation, resource, argv, ttl, **options))
+    _warn_of_tickets([resource])
+    if ttl is None:
+        context.fail("Missing option '--ttl'." if resource.strip() else "RESOURCE is empty; give a name or a ticket.")
     wanted = invocation.wanted(ttl)
 
     async def work(truck: Truck) -> int:
@@ -443,6 +472,28 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
         return await leased.run(first_lease())
 
     raise typer.Exit(call(as_sign_of_life(invocation), work, fresh_ids=True))
+
+
+def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_ms: int | None, **options: Any) -> int:
+    """Return the exit code. `options`: as for `TicketCommand`. A block implies --existing and --resume."""
+    from garbagetruck.cli.processes.ticket_exec import TicketCommand
+
+    if invocation.request_id:
+        problem = "has no effect with a ticket, because every run takes a lease of its own; leave it out"
+        raise typer.BadParameter(problem, param_hint="--request-id")
+    wanted = invocation.wanted(ttl_ms or 0)
+    terms = {
+        "ttl": TTL_S_DEFAULT if ttl_ms is None else wanted["ttl"],
+        "grace": wanted["grace"],
+        "labels": wanted["labels"] or program_labels(without_tickets(argv[0])),
+    }
+    invocation = replace(invocation, resource="")  # advice must not name the ticket
+
+    async def work(truck: Truck) -> int:
+        using = TicketCommand(truck, invocation, argv, **options)
+        return await using.run(using.enter(ticket, invocation.holder, **terms))
+
+    return call(as_sign_of_life(invocation), work, fresh_ids=True)
 
 
 if getattr(sys, "frozen", False):  # see `guardian.IS_FROZEN`

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import typer
 
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import printable, without_tickets
 from garbagetruck.cli.arguments.flags import Output, prints_to_terminal
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import quoted
@@ -56,10 +56,11 @@ def fail(problem: object, code: Exit = Exit.REFUSED) -> NoReturn:
 
 
 def note(*lines: str) -> None:
-    """Print to stderr, and ignore a failure to do so. A newline within a line is escaped."""
+    """Print to stderr, and ignore a failure to do so. A newline within a line is escaped, and a ticket is hidden."""
     if sys.stderr is not None:  # it was closed, and `print` would take standard output
         with suppress(OSError):
-            print("\n".join(map(printable, lines)), file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
+            text = without_tickets("\n".join(map(printable, lines)))
+            print(text, file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
 
 
 def say(text: str, end: str = "\n") -> None:

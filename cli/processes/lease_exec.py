@@ -19,7 +19,7 @@ from garbagetruck.cli.processes.guarded import Command
 from garbagetruck.cli.processes.guardian import FROM_THE_TERMINAL, Order
 from garbagetruck.cli.processes.lease_holding import RENEW_SHARE, Holding
 from garbagetruck.cli.processes.second_lease import SecondLease
-from garbagetruck.cli.processes.wrapped_command import WrappedCommand
+from garbagetruck.cli.processes.wrapped_command import LeaseT, WrappedCommand
 from garbagetruck.client import Lease, LeaseRequest
 
 PATIENCE_MS = 1_000
@@ -29,19 +29,40 @@ SIGN_OF_LIFE_S = 0.5
 
 
 @dataclass
-class LeasedCommand(WrappedCommand[Lease]):
-    """A command under a lease without a session."""
+class ExecCommand(WrappedCommand[LeaseT]):
+    """The command of `lease exec`, whether that was given a name or a ticket."""
 
     keep_resource: bool = False
-    resume: bool = False
-    asked: LeaseRequest = field(default_factory=lambda: LeaseRequest(resource=""))
-    """As in `Holding`. Set it when the lease is acquired."""
 
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
         # A script's background jobs ignore these signals, but scripts stop the command with them.
         self.inherited = replace(self.inherited, ignored=self.inherited.ignored - FROM_THE_TERMINAL)
+
+    @override
+    def _own_variables(self, lease: LeaseT) -> dict[str, str]:
+        if lease is None:  # they are set all the same, to hide those of an outer `lease exec`
+            return {"GARBAGETRUCK_LEASE_ID": "", "GARBAGETRUCK_FENCING_TOKEN": "", "GARBAGETRUCK_RESOURCE": ""}
+        return {
+            "GARBAGETRUCK_LEASE_ID": lease.id,
+            "GARBAGETRUCK_FENCING_TOKEN": str(lease.fencing_token),
+            "GARBAGETRUCK_RESOURCE": lease.resource,
+        }
+
+    @override
+    def _on_exit(self, command: Command, returncode: int) -> None:
+        is_normal = returncode >= 0 and not self._stop_requests and not self._loss
+        command.order(Order.DISMISS if is_normal else Order.END)
+
+
+@dataclass
+class LeasedCommand(ExecCommand[Lease]):
+    """A command under a lease without a session."""
+
+    resume: bool = False
+    asked: LeaseRequest = field(default_factory=lambda: LeaseRequest(resource=""))
+    """As in `Holding`. Set it when the lease is acquired."""
 
     @override
     async def _run_under(self, lease: Lease) -> int:
@@ -74,8 +95,8 @@ class LeasedCommand(WrappedCommand[Lease]):
             await asyncio.wait({starting})
         if not starting.cancelled():
             starting.result()
-        lease, loss = self._holding.lease, self._holding.loss
-        if loss:
+        lease = self._holding.lease
+        if loss := self._holding.loss:
             note(f"Error: the lease on {lease.resource} was lost before the command was started: {loss}")
             return Exit.PRECONDITION
         self._tasks.append(asyncio.create_task(self._second.watch()))
@@ -95,14 +116,6 @@ class LeasedCommand(WrappedCommand[Lease]):
             await self._second.close()
 
     @override
-    def _own_variables(self, lease: Lease) -> dict[str, str]:
-        return {
-            "GARBAGETRUCK_LEASE_ID": lease.id,
-            "GARBAGETRUCK_FENCING_TOKEN": str(lease.fencing_token),
-            "GARBAGETRUCK_RESOURCE": lease.resource,
-        }
-
-    @override
     def _on_start(self, command: Command) -> None:
         super()._on_start(command)
         self._show_life()
@@ -110,8 +123,7 @@ class LeasedCommand(WrappedCommand[Lease]):
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:
         self._holding.check_deadline()
-        is_normal = returncode >= 0 and not self._stop_requests and not self._loss
-        command.order(Order.DISMISS if is_normal else Order.END)
+        super()._on_exit(command, returncode)
 
     @override
     def _lose(self, reason: str) -> None:
@@ -136,6 +148,7 @@ class LeasedCommand(WrappedCommand[Lease]):
 
     def _deadline_ms(self) -> int:
         """With `resume`, this process may stall as long during an outage as it may at any other time."""
-        now_ms, lease = guardian.now_ms(), self._holding.lease  # the clock first, so a pause only shortens the time
+        now_ms = guardian.now_ms()  # the clock first, so a pause only shortens the time
+        lease = self._holding.lease
         stall_ms = max(PATIENCE_MS, int(lease.ttl * (1 - RENEW_SHARE) * 1_000)) if self.resume else 0
         return now_ms + max(stall_ms, int(lease.remaining * 1_000))

@@ -135,7 +135,8 @@ class SecondLease:
             return await self._acquire_in_session()
 
     async def _acquire_in_session(self) -> str:
-        truck, first = self.first.truck, self.first.lease
+        truck = self.first.truck
+        first = self.first.lease
         if not first.generation:
             return stream.TOO_OLD
         if self._session is not None and self._session.lost.is_set():

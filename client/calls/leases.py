@@ -13,6 +13,8 @@ from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
 from garbagetruck.base.batching import batched
+from garbagetruck.base.roots import TICKET_PREFIX
+from garbagetruck.base.tickets import resembles_ticket, ticket_as_name_warning
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.calls.keeps import Keeps, Kept
 from garbagetruck.client.connection import Reply, final_error, item_errors
@@ -488,6 +490,8 @@ class HeldLeases:
         return self._add(attached, message)
 
     def _add(self, lease: Lease, message: lease_pb2.Lease) -> Lease:
+        if TICKET_PREFIX in message.resource and resembles_ticket(message.resource):
+            logger.warning("%s", ticket_as_name_warning("write `with garbagetruck.use(ticket)`"))
         if message.similar_resource:
             logger.warning("%s and existing=True", similar_name_warning(lease))
         if message.kept:

@@ -12,7 +12,7 @@ const { holderHost, userName } = require("./host");
 const { isUnanswered } = require("./outage");
 const { Postponed } = require("./postponed");
 const { shared } = require("./sharing");
-const { quotedInAscii } = require("./text");
+const { quotedInAscii, resemblesTicket } = require("./text");
 
 const ITEM_FIELDS_LEVEL = 7; // older nodes silently ignore `existing` and `cleanups`
 const ON_BEHALF_LEVEL = 7; // older nodes silently ignore `onBehalf`, and clean at once
@@ -21,6 +21,10 @@ const TURNS_MAX = 128; // further calls wait
 const UNWANTED_TICKET_MS = 60_000;
 const GRACE_WARNINGS_MAX = 128;
 const NOT_ENDED_YET = "a ticket is not ended yet, so its thing may stay until it expires";
+const TICKET_AS_NAME =
+  "the resource's name looks like a ticket. A lease on that name does not protect the ticket's file, and shows the " +
+  "ticket to everybody who may list leases; to protect the file, call use(ticket, body)";
+const LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once";
 
 const waiting = [];
 const graceWarnings = new Set();
@@ -90,6 +94,14 @@ async function temporaryHolder() {
   return (await defaultHolder()).replace(`${userName()}@${holderHost()}`, `temp@${holderHost()}`);
 }
 
+/** Returns the end of an error's sentence. A founder that has never started counts as the oldest version. */
+function remedyForLowLevel(members) {
+  const voters = members.filter((each) => each.role !== "MEMBER_ROLE_LEARNER");
+  const unstarted = voters.filter((each) => !each.version).map((each) => each.id);
+  if (unstarted.length) return `the cluster is new, and waits for the first start of ${unstarted.join(", ")}`;
+  return "upgrade every node of the cluster first";
+}
+
 async function acquire(request, timeoutMs) {
   if ((request.existing || request.cleanups) && connection.featureLevel < ITEM_FIELDS_LEVEL) {
     const { message } = await call("ClusterService.ListMembers", {}, timeoutMs).catch((error) => {
@@ -98,7 +110,7 @@ async function acquire(request, timeoutMs) {
     });
     if (message && !(message.header?.featureLevel >= ITEM_FIELDS_LEVEL)) {
       const feature = request.existing ? "existing" : "a list of cleanups";
-      const text = `${feature} needs feature level ${ITEM_FIELDS_LEVEL}; upgrade every node of the cluster first`;
+      const text = `${feature} needs feature level ${ITEM_FIELDS_LEVEL}; ${remedyForLowLevel(message.members)}`;
       throw new GarbageTruckError("refused", text, { reason: "FEATURE_NOT_ENABLED" });
     }
   }
@@ -115,6 +127,7 @@ async function acquire(request, timeoutMs) {
 
 function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups }) {
   const name = JSON.stringify(resource);
+  if (resemblesTicket(resource)) warn(TICKET_AS_NAME);
   if (similarResource) {
     const [made, similar] = [resource, similarResource].map(quotedInAscii);
     warn(`the lease made a new resource ${made} and does not protect ${similar}`);
@@ -190,6 +203,6 @@ async function read(name, filter, timeoutMs) {
 }
 
 module.exports = {
-  acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, knowsOnBehalf, later, outage,
-  postponed, read, release, route, stream, takeBack, tell, temporaryHolder, warn, withinMs,
+  LOW_LEVEL_REMEDY, acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, knowsOnBehalf, later,
+  outage, postponed, read, release, route, stream, takeBack, tell, temporaryHolder, warn, withinMs,
 };

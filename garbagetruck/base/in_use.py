@@ -111,6 +111,11 @@ class Lock:
         self.refusal = ""
         """Why the kernel has refused the lock, if it has."""
 
+    @property
+    def descriptor(self) -> int | None:
+        """The descriptor through which a child inherits the lock. It is closed with this object. None: no lock."""
+        return None if self._file is None else self._file.descriptor
+
     def take(self) -> None:
         with suppress(OSError):
             status = os.stat(self._name)  # noqa: PTH116

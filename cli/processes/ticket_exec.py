@@ -1,0 +1,121 @@
+"""Runs the command of `garbagetruck lease exec TICKET` within a `use` block of that ticket.
+
+- The command starts only once the block is entered, and the ticket stays open.
+- Only the cluster's word loses the block's lease, so the guardian has no deadline (I15).
+- The command's processes inherit a lock of their own, which ends with the last of them (I18).
+"""
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+
+from typing_extensions import override
+
+from garbagetruck.base.tickets import has_ticket
+from garbagetruck.cli.calling import Notes
+from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.output.errors import exit_code
+from garbagetruck.cli.output.render import note
+from garbagetruck.cli.processes.guarded import Command
+from garbagetruck.cli.processes.lease_exec import ExecCommand
+from garbagetruck.cli.processes.wrapped_command import NO_DEADLINE_MS
+from garbagetruck.client import Lease
+from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
+from garbagetruck.client.temporary import blocks, leasing, places
+
+POLL_S = 0.1
+"""How often a keep that waits for the cluster looks for a request to stop."""
+
+leasing.logger.addHandler(Notes("Warning: "))
+
+
+def is_ticket(resource: str) -> bool:
+    """Whether this argument is meant as a ticket. One that is cut short or quoted counts, and the node refuses it."""
+    return has_ticket(resource) and blocks.is_ticket(resource)
+
+
+@dataclass
+class TicketCommand(ExecCommand[Lease | None]):
+    """A command that uses the thing of a ticket. A permanent thing has no lease."""
+
+    async def enter(self, ticket: str, holder: str, **terms: Any) -> Lease | None:
+        """Enter the block, and return its lease. `terms`: as for `use`."""
+        if holder:
+            self.truck.leasing.caller.set_default_holder(holder)
+        self._block = self.truck.use(ticket, **terms)
+        self._thing = await self._block.__aenter__()
+        return self._thing.lease
+
+    @override
+    async def _run_under(self, lease: Lease | None) -> int:
+        try:
+            self._check_keep()
+            code = await self._run_with_lock(lease)
+            if self.keep_resource and code == 0:
+                code = await self._keep()
+        except BaseException as error:
+            await self._block.__aexit__(type(error), error, error.__traceback__)
+            raise
+        await self._leave()
+        return code
+
+    def _check_keep(self) -> None:
+        """Refuse beforehand a keep that would fail after the command has done its work."""
+        held = blocks.held_by(self._block)
+        if self.keep_resource and held.is_part and not held.is_kept_part:
+            problem = f"{self._block} is a part of a temporary folder, and cannot be kept alone"
+            raise invalid("--keep-resource", f"{problem}; leave the flag out, and let the command copy it")
+
+    async def _run_with_lock(self, lease: Lease | None) -> int:
+        """The lock is never released, because that would also end it for a process that the command leaves running."""
+        held = blocks.held_by(self._block)
+        lock = None if lease is None else places.lock(held.place, is_part=held.is_part)
+        if lock is not None and lock.descriptor is not None:
+            self.pass_fds = [lock.descriptor]
+        return await self._run_command(lease, NO_DEADLINE_MS)
+
+    async def _keep(self) -> int:
+        """Keep the thing, and return the exit code. This waits through an outage, until a signal asks it to stop."""
+        loop = asyncio.get_running_loop()
+        stop_requests = self._stop_requests
+        warning = f"Warning: {self._block} is not kept yet; waiting for the cluster"
+        late = loop.call_later(self.invocation.timeout_s, note, warning)
+        keeping = asyncio.create_task(self._thing.keep())
+        try:
+            while not keeping.done() and self._stop_requests == stop_requests:
+                await asyncio.wait({keeping}, timeout=POLL_S)
+        finally:
+            late.cancel()
+            keeping.cancel()
+            await asyncio.wait({keeping})
+        if keeping.cancelled():
+            note(f"Error: {self._block} may not be kept, because a signal ended the wait for the cluster")
+            return Exit.UNREACHABLE
+        try:
+            keeping.result()
+        except GarbageTruckError as error:
+            if isinstance(error, LeaseLost):
+                self._loss = error.message
+            note(f"Error: {self._block} could not be kept and may be cleaned: {error.message}")
+            return exit_code(error)
+        return Exit.DONE
+
+    async def _leave(self) -> None:
+        """Leave the block. Raises `LeaseLost` for a loss that was not reported yet."""
+        try:
+            await self._block.__aexit__(None, None, None)
+        except LeaseLost:
+            if not self._loss:
+                raise
+        except GarbageTruckError as error:
+            note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
+
+    @override
+    def _own_variables(self, lease: Lease | None) -> dict[str, str]:
+        return super()._own_variables(lease) | {"GARBAGETRUCK_PATH": str(self._block)}
+
+    @override
+    def _on_start(self, command: Command) -> None:
+        super()._on_start(command)
+        if lease := self._block.lease:
+            self._watch_for_loss(lease)
