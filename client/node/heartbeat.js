@@ -10,7 +10,8 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
-const { acquire, call, chunks, defaultHolder, knowsOnBehalf, outage, postponed, tell, warn, withinMs } = require("./calls");
+const { LOW_LEVEL_REMEDY, acquire, call, chunks, defaultHolder, knowsOnBehalf } = require("./calls");
+const { outage, postponed, tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
@@ -472,7 +473,7 @@ class Heartbeat {
   async #takeBack(lease) {
     const { resource, labels, generation } = lease.record;
     const why = "its session expired, and it could not be taken back";
-    if (!generation) return this.#lose(lease, `${why}: upgrade every node of the cluster first`);
+    if (!generation) return this.#lose(lease, `${why}: ${LOW_LEVEL_REMEDY}`);
     await this.#replace(lease, { resource, labels, generation, existing: true, ticket: lease.request.ticket }, why);
   }
 

@@ -4,7 +4,7 @@
 // - An acquire of unknown outcome is named by its request id. That never creates a lease.
 "use strict";
 
-const { call, chunks, warn } = require("./calls");
+const { LOW_LEVEL_REMEDY, call, chunks, warn } = require("./calls");
 const { errorOf } = require("./connection");
 const { isOver } = require("./error");
 
@@ -81,7 +81,7 @@ class LeakedLeases {
         for (const [index, id] of ids.entries()) this.#note(id, errors.get(index), clockMs);
       } catch (error) {
         if (!TOO_OLD_FOR_REQUEST_IDS.test(error.reason)) throw error;
-        warn("an acquire that failed may have left a lease until its session ends; upgrade every node of the cluster");
+        warn(`an acquire that failed may have left a lease until its session ends; ${LOW_LEVEL_REMEDY}`);
         for (const id of ids) this.#acquires.delete(id);
       }
     }

@@ -10,6 +10,7 @@ import asyncio
 from contextlib import suppress
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.levels import LOW_LEVEL_REMEDY
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.logs import logger_of
 from garbagetruck.client.session.state import SessionState
@@ -34,7 +35,7 @@ ALIKE_S, ALIKE_STREAMS_MAX = 0.5, 3
 """If so many streams in a row last equally long, something on the way limits their duration."""
 REFUSED = "it has no stream, so if this program is stopped or cut off for a TTL, its things are cleaned"
 CUT_SHORT = "its streams keep ending, which looks like an exit; let no proxy limit the duration of AttachSession"
-TOO_OLD = "the cluster waits for silent holders only from version 0.6 on; upgrade every node"
+TOO_OLD = f"the cluster waits for silent holders only from version 0.6 on; {LOW_LEVEL_REMEDY}"
 NO_ROOM = "the node has no room for a stream; raise api.streams_max"
 NO_STREAM = "no stream could be opened; let every proxy pass AttachSession"
 

@@ -3,6 +3,9 @@
 from collections.abc import Iterable
 from typing import Protocol
 
+LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once"
+"""For a message whose writer does not know the members."""
+
 
 class Versioned(Protocol):
     """A member of the cluster, as the machine or the API describes it."""

@@ -16,7 +16,16 @@ import pytest
 
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
-from garbagetruck.v1 import access_pb2, event_pb2, lease_pb2, resource_pb2, session_pb2, temporary_pb2, worker_pb2
+from garbagetruck.v1 import (
+    access_pb2,
+    cluster_pb2,
+    event_pb2,
+    lease_pb2,
+    resource_pb2,
+    session_pb2,
+    temporary_pb2,
+    worker_pb2,
+)
 from tests.programs import program
 from tests.support.waiting import eventually
 from tests.unit.client import restorable
@@ -500,3 +509,21 @@ async def test_i12_a_refused_grace_is_dropped_after_a_restore(script):
     asked = [(each.HasField("cleanup"), each.grace_ms) for each in node.requests("Acquire") if each.resource == "held"]
     assert (said, asked) == ([False], [(True, 7), (True, 7), (False, 7), (False, 0)])
     assert "without its grace" in errors
+
+
+@pytest.mark.parametrize(("version", "remedy"), [("", "waits for the first start of n2"), ("0.1.0", "upgrade every")])
+async def test_low_feature_level_names_its_cause(script, version, remedy):
+    members = [
+        cluster_pb2.Member(id="n2", version=version),
+        cluster_pb2.Member(id="n4", role=cluster_pb2.MEMBER_ROLE_LEARNER),
+    ]
+    body = """
+        const truck = await connect(given.address);
+        await truck.acquire("a", { ...LEASE, existing: true }).catch((error) => say(error.message));
+        await truck.close();
+    """
+    async with nodes(1) as (node,):
+        node.answer("ListMembers", cluster_pb2.ListMembersResponse(header={"feature_level": 1}, members=members))
+        (message,), _ = await script(body, address=node.address)
+    assert remedy in message
+    assert "n4" not in message
