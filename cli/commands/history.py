@@ -55,6 +55,7 @@ COLUMNS = (
     ),
     Column("CAUSE", lambda row: words.cause_words(row["cause"], row["actor"])),
     Column("REASON"),
+    Column("PROGRAM", lambda row: row["labels"].get("program")),
 )
 
 

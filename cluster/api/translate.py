@@ -374,6 +374,8 @@ def done_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb2.Cleanup:
     message.attempts = cleaned.attempts
     message.outcome, message.outcome_detail = OUTCOMES[cleaned.outcome], ending_of(cleaned)
     message.last_holder = cleaned.last_holder
+    if cleaned.labels:
+        message.labels.update(dict(cleaned.labels))
     message.fencing_token = cleaned.claim_token
     message.trash_until_wall_ms = cleaned.trash[-1] if cleaned.trash else 0
     message.cleaned_ms, message.cleaned_wall_ms = cleaned.cleaned_ms, machine.time_of_day(cleaned.cleaned_ms)

@@ -186,6 +186,7 @@ def _as_row(cleaned: Any) -> history_pb2.HistoryRow:
         namespace=cleaned.namespace,
         resource=cleaned.resource,
         last_holder=cleaned.last_holder,
+        labels=cleaned.labels,
         handler=cleaned.spec.handler,
         target=cleaned.target,
         outcome=OUTCOMES.get(cleaned.outcome, history_pb2.HISTORY_OUTCOME_UNREPORTED),

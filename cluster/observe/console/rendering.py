@@ -111,8 +111,9 @@ def _marked_html(text: str, searched: str) -> str:
 
 
 def _labels(labels: Mapping[str, str], searched: str) -> list[str]:
-    """Each as key=value, those that contain what was searched first."""
-    return sorted(map("=".join, labels.items()), key=lambda each: (fold(searched.strip()) not in fold(each), each))
+    """Each as key=value, those that contain what was searched first. The label `program` has a line of its own."""
+    texts = [f"{key}={value}" for key, value in labels.items() if key != "program"]
+    return sorted(texts, key=lambda each: (fold(searched.strip()) not in fold(each), each))
 
 
 def named(message: Any, field: str) -> str:

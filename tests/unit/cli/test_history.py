@@ -113,7 +113,7 @@ async def test_node_that_ignores_the_cause_gives_no_answer(monkeypatch):
 
 async def test_operator_and_reason_stay_in_their_line(api, recorded):
     await recorded.add(row("a", cause="revoked", actor="ann", reason="[b]one\n\x1b[2Jtwo"))
-    assert re.search(r"\na .*  revoked by ann  \[b]one\\n\\x1b\[2Jtwo\n", await output_of(api, "cleanup history"))
+    assert re.search(r"\na .*  revoked by ann  \[b]one\\n\\x1b\[2Jtwo  -\n", await output_of(api, "cleanup history"))
 
 
 async def test_i13_unknown_and_trashed_bytes_are_not_freed(api, recorded):
@@ -259,3 +259,10 @@ async def test_docs_examples_match_output(api, recorded, capsys):
 
     await asyncio.to_thread(run_example)
     assert f"{at} deleted erased file:/srv/files/reels/7" in capsys.readouterr().out
+
+
+async def test_last_column_is_the_program(api, recorded):
+    await recorded.add(row("a", labels={"program": "ann:resize.py"}))
+    title, first = (await output_of(api, "cleanup history")).splitlines()[:2]
+    assert title.endswith("REASON  PROGRAM")
+    assert first.endswith("ann:resize.py")

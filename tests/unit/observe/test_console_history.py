@@ -14,7 +14,7 @@ from garbagetruck.storage.history import Gap
 from garbagetruck.v1 import lease_pb2
 from tests.support.console import GRANTS, HOSTILE, MARKUP, TOKENS
 from tests.support.history import NOON_MS, Recorded, row
-from tests.support.orphans import claim, orphan
+from tests.support.orphans import FILE, claim, orphan
 from tests.unit.api.stand import closed
 from tests.unit.observe.site import served
 
@@ -196,3 +196,22 @@ async def test_temporary_path_is_shown_once(site, name):
     assert await counts("/", "/history", "/events?type=cleanup+done") == [1, 1, 1]
     await Recorded(site.api).add(row(name, target=f"file:/up/{DRAWN}"))
     assert await counts("/", "/history") == [1, 1]
+
+
+@pytest.mark.parametrize("path", ["/", "/history", "/resources?q=files"])
+async def test_row_shows_the_program(site, recorded, path):
+    await recorded.add(row("a", last_holder="temp@web-1", labels={"program": "ann:resize.py"}))
+    assert "temp@web-1 program=ann:resize.py" in (await site.get(path)).text
+
+
+async def test_program_has_its_own_line_until_after_the_deletion(site):
+    line = '<p class="program quiet"><bdi>program=ann:resize.py</bdi></p>'
+    labels = {"program": "ann:resize.py", **dict.fromkeys("abcd", "1")}
+    asked = lease_pb2.AcquireRequest(resource="a", holder="temp@web-1", ttl_ms=1_000, cleanup=FILE, labels=labels)
+    lease = (await site.api.leases.Acquire(asked)).lease
+    assert line in (await site.get("/resources")).body
+    await site.api.leases.Release(lease_pb2.ReleaseRequest(lease_id=lease.id))
+    site.api.gateway.apply(at_ms=site.api.gateway.clock_ms + 2_001)
+    assert line in (await site.get("/cleanups")).body
+    delete(site, "a")
+    assert line in (await site.get("/history")).body
