@@ -166,7 +166,7 @@ def test_i14_finished_and_cancelled_uploads_raise_no_alarm(reader, kind):
 
     reader.outlast_the_pause(kind)
     assert all(each.result() == each.content for each in finished)
-    assert json.loads(reader.desk.type("garbagetruck status --strict -o json"))["finds_nothing"] == []
+    assert json.loads(reader.desk.type("garbagetruck status --strict -o json"))["cleanup"]["finds_nothing"] == []
 
 
 @both
