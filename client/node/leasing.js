@@ -30,7 +30,9 @@ const USED_BEFORE =
   "was used before. Either its message came twice, or an operator ended it, or two receivers share it; " +
   "call handOver once for each receiver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
-const KEEP_TOO_OLD = "keepAs, and keep() without a lease, need version 0.5 on every node; upgrade the cluster";
+const KEEP_TOO_OLD =
+  "keepAs, and keep() without a lease, need version 0.5 on every node; " +
+  "upgrade every node, or if the cluster is new, start each of its nodes once";
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 

@@ -11,6 +11,7 @@ from copy import copy
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
+from garbagetruck.base.levels import LOW_LEVEL_REMEDY
 from garbagetruck.base.roots import DRAWN_NAME, TEMPORARY_HOLDER
 from garbagetruck.client.calls.keeps import PASSING, Kept
 from garbagetruck.client.calls.leases import Leases
@@ -63,7 +64,7 @@ SECRET_BYTES = 16
 UNWANTED_TICKET_MS = 60_000
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
-KEEP_TOO_OLD = "keep_as, and keep() without a lease, need version 0.5 on every node; upgrade the cluster"
+KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
 NOT_RECORDED = "has no lease and stays, but no keep is recorded, so a later lease could delete it"
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The cluster answers, so waiting may never end."""

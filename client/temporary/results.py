@@ -20,6 +20,7 @@ from garbagetruck.base.nfs import steps_of
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.client.errors import InvalidArgument, invalid
 from garbagetruck.client.temporary import places
+from garbagetruck.client.temporary.buffers import flush as flush  # noqa: PLC0414 - released here
 
 PERMISSIONS = 0o777
 """What a result takes over from the file that it replaces. That file's owner may be another, so setuid is not."""

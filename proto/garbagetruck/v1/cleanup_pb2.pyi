@@ -207,7 +207,7 @@ class Cleanup(_message.Message):
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The resource's labels. Empty once it is CLEANED."""
+        """The resource's labels. A node older than version 0.7 leaves them out once it is CLEANED."""
 
     def __init__(
         self,
