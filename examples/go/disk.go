@@ -44,7 +44,8 @@ func createFile(local string) error {
 	if err != nil {
 		return err
 	}
-	return file.Close()
+	defer file.Close()
+	return file.Chmod(0o640) // the umask may have removed the group's permission
 }
 
 // createFolder creates a missing folder with its parent's mode. The umask's mode could lock the nodes out.

@@ -326,6 +326,13 @@ def test_i18_the_file_stays_while_the_program_is_stopped(site):
             assert received.path.read_text() == "whole"
 
 
+def test_the_group_may_read_a_new_file_whatever_the_umask(site):
+    command = [site.example / "uploads", "send"]
+    ticket = subprocess.check_output(command, env=os.environ | site.variables("app"), input="", text=True, umask=0o077)
+    with site.connect("app") as truck, truck.take_over(ticket) as received:
+        assert received.path.stat().st_mode & 0o777 == 0o640
+
+
 def test_i15_the_file_outlives_its_node_and_goes_after_a_kill(site):
     leader = site.leader
     upload = site.upload(leader)
