@@ -27,7 +27,7 @@ pytestmark = pytest.mark.long
 
 ON_A_MACHINE = r"sudo|sh|scp|docker|kubectl|helm|pip|rsync|mount|umount|aws"
 """These need a machine or another store, and ask for no grant of their own. tests/deploy has the machines."""
-IN_THE_SHELL = r"\.|export|cat|cd|echo|printf|sed|mkdir|mv|rm|touch|ls|sleep|kill|jq|split|for|add"
+IN_THE_SHELL = r"\.|export|cat|cd|echo|printf|sed|mkdir|mv|rm|touch|ls|sleep|kill|jq|split|for|add|restore|true;"
 CREDENTIALS = ("--endpoints", "--token-file", "--tls-certificate", "--tls-key")
 """A page's own give way to those of operator.env."""
 STATUS = "garbagetruck --timeout 30s status"
@@ -39,6 +39,8 @@ STARTS = {
 }
 BLANKS = {
     "$1": "1",
+    "$ns": "default",
+    "ip-10-0-0-1.ec2.internal": "web-" + "0" * 16,
     "$FILE": "used",
     "NAME": "default",
     "/var/scratch": "/srv/uploads",
