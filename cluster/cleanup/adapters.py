@@ -22,7 +22,7 @@ import msgspec
 import structlog
 from typing_extensions import override
 
-from garbagetruck.base.printing import printable
+from garbagetruck.base.printing import printable, shortened
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
@@ -160,7 +160,7 @@ def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
     for registered in registry.handlers:
         with suppress(Exception):  # plug-in code; a status must not fail with it
             for told in map(asdict, islice(registered.handler.list_space(), SPACES_MAX)):
-                texts = {key: printable(told[key])[:SPACE_CHARACTERS_MAX] for key in _SPACE_TEXTS}
+                texts = {key: shortened(printable(told[key]), SPACE_CHARACTERS_MAX) for key in _SPACE_TEXTS}
                 space = msgspec.convert(told | texts | {"handler": registered.settings.name}, Space)
                 if space.total_bytes and all(0 <= each < 2**63 for each in told.values() if isinstance(each, int)):
                     found[space.handler, space.store] = space

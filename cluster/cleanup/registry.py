@@ -26,6 +26,7 @@ from typing import Any
 import structlog
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.printing import shortened
 from garbagetruck.base.reasons import WarningReason, reason_of, with_reason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.store_description import describe, digest_of
@@ -549,7 +550,7 @@ async def _failure_of(work: Awaitable[None], too_long: str) -> str:
         await work
     except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to serve
         text = str(error) or (too_long if isinstance(error, TimeoutError) else repr(error))
-        reason = with_reason(text[:ERROR_CHARACTERS_MAX], reason_of(error))
+        reason = with_reason(shortened(text, ERROR_CHARACTERS_MAX), reason_of(error))
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError  # the handler has swallowed it
     return reason

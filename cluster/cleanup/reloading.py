@@ -24,6 +24,7 @@ from msgspec import structs
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.following import FilesVersion, version_of
+from garbagetruck.base.printing import shortened
 from garbagetruck.base.reasons import WarningReason, reason_of
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import SettingsError
@@ -153,7 +154,7 @@ class HandlerReloader:
         return handlers
 
     def _report(self, error: Exception | None) -> None:
-        problem = "" if error is None else _problem_of(error)[:ERROR_CHARACTERS_MAX]
+        problem = "" if error is None else shortened(_problem_of(error), ERROR_CHARACTERS_MAX)
         if problem and problem != self._registry.problem:
             _log.error("handlers_not_taken", reason=problem, effect="the node keeps the handlers that it has")
         elif self._registry.problem and not problem:

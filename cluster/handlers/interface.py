@@ -29,6 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from garbagetruck.base.printing import shortened
 from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.roots import TemporaryRoot
 
@@ -254,7 +255,7 @@ class CleanupResult:
         With `untouched` the resource can be leased again, unless an earlier attempt may have removed something. Set it
         only if that is certain, as after a rollback or a refused connection, and never after a timeout.
         """
-        error = error[:ERROR_CHARACTERS_MAX]
+        error = shortened(error, ERROR_CHARACTERS_MAX)
         return cls(
             Verdict.FAILED, error, retryable, again_in_s, of_target, untouched=untouched, removed_bytes=removed_bytes
         )

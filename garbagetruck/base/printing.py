@@ -29,6 +29,15 @@ def without_tickets(text: str) -> str:
     return _TICKET.sub(rf"\1{HIDDEN}", text)
 
 
+def shortened(text: str, characters_max: int) -> str:
+    """Cut a message that is too long. A command in backticks goes whole, because a part of it could do other things."""
+    if len(text) <= characters_max:
+        return text
+    start = text[:characters_max]
+    ends_in_command = start.count("`") % 2 == 1
+    return start.rpartition("`")[0] + "…" if ends_in_command else start
+
+
 def format_moment(wall_ms: int) -> str:
     """Milliseconds since 1970 as `2026-12-24T18:00:00Z`."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1_000))

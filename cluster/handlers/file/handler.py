@@ -43,7 +43,7 @@ from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, Lock
 from garbagetruck.cluster.handlers.file.floor import Floor, parse_floor
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
-from garbagetruck.cluster.handlers.file.permissions import permission_remedy
+from garbagetruck.cluster.handlers.file.permissions import with_advice
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, Purger
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
@@ -373,8 +373,9 @@ class FileHandler(BatchHandler):
                         orphaned_for_s = parameters.orphaned_for_ms / 1_000 + waited_s
                         require_no_late_writer(batch, place, device, orphaned_for_s, is_brief=is_brief)
             except OSError as error:
-                remedy = permission_remedy(place.root.real, place.path) if isinstance(error, PermissionError) else ""
-                problem = f"{place.target}: {error}{remedy}"
+                problem = f"{place.target}: {error}"
+                if isinstance(error, PermissionError):
+                    problem = with_advice(problem, place.root.real, place.path)
                 raise ObservationError(problem, of_target=is_of_target(error, place)) from error
             size_bytes = found.size_bytes if type(found) is SizedIdentity else None
             has_other_links = size_bytes is None and is_of_file(found)  # only a file's last name has a size

@@ -16,13 +16,35 @@ from itertools import chain, islice
 from pathlib import Path
 
 from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, statuses_within
+from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX
 
+DENIED = "Permission denied"
+UNCUT_CHARACTERS_MAX = ERROR_CHARACTERS_MAX - 32
+"""A longer error may lose its end, so its advice comes first. The executor puts a few words before some errors."""
 USE_UMASK = "give its program the umask 007 (`UMask=0007` in its unit)"
-USE_WORKER = "if it makes private folders on purpose, see `garbagetruck docs deploy/any-user`"
+SEE_WORKER = "see `garbagetruck docs deploy/any-user`"
 
 
-def permission_remedy(root: str, path: str) -> str:
-    """Return the advice for a `path` below the real path `root`, with a leading "; ". Empty if no folder is closed."""
+def with_advice(problem: str, root: str, path: str) -> str:
+    """Add advice to the error for a `path` below the real path `root`, if a folder is closed to this user."""
+    advice = _advice_for(root, path)
+    if not advice:
+        return problem
+    if len(problem) + len(advice) < UNCUT_CHARACTERS_MAX:
+        return f"{problem}; {advice}"
+    return f"{DENIED}; {advice}; {problem}"
+
+
+def with_trash_advice(problem: str, entry: str) -> str:
+    """As `with_advice`, for a folder in the trash. Only root and this user can reach it, and its owner cannot."""
+    with suppress(OSError):
+        if _first_closed_folder(Path(entry)):
+            command = f"sudo find {shlex.quote(entry)} -type d -exec chown {os.geteuid()} {{}} +"
+            return f"{DENIED} in another user's folder, so run `{command}`; {problem}"
+    return problem
+
+
+def _advice_for(root: str, path: str) -> str:
     target = Path(root, path)
     with suppress(OSError):
         for above in reversed(Path(path).parents[:-1]):
@@ -33,15 +55,6 @@ def permission_remedy(root: str, path: str) -> str:
                 return _advice(root, folder, status, with_subfolders=False)
         if status_within := _first_closed_folder(target):
             return _advice(root, target, status_within, with_subfolders=True)
-    return ""
-
-
-def trash_remedy(entry: str) -> str:
-    """Return the advice for a folder in the trash, which only root and this user can reach. As `permission_remedy`."""
-    with suppress(OSError):
-        if _first_closed_folder(Path(entry)):
-            command = f"sudo find {shlex.quote(entry)} -type d -exec chown {os.geteuid()} {{}} +"
-            return f"; it holds another user's folder, so run `{command}`"
     return ""
 
 
@@ -79,14 +92,22 @@ def _advice(root: str, path: Path, closed: os.stat_result, *, with_subfolders: b
     cause = f"a folder of user {closed.st_uid} has the mode {stat.S_IMODE(closed.st_mode):o}"
     changes = [["chmod", "g+rwx,a-t" if closed.st_mode & stat.S_ISVTX else "g+rwx"]]
     if not _is_own_group(closed.st_gid):
-        root_gid = Path(root).stat().st_gid
-        if not _is_own_group(root_gid):
-            return f"; {cause}; add user {os.geteuid()} to the group {root_gid}, and restart this node or worker"
-        changes.insert(0, ["chgrp", str(root_gid)])
+        shared_gid = _group_of_all_writers(root)
+        if shared_gid is None:
+            join = f"add user {os.geteuid()} to its group {closed.st_gid}, and restart this node or worker"
+            return f"{cause}; {join}, or {SEE_WORKER}"
+        changes.insert(0, ["chgrp", str(shared_gid)])
     command = _command(path, closed.st_uid, changes, with_subfolders=with_subfolders)
     is_private = not closed.st_mode & stat.S_IRWXG
-    prevention = f"{USE_UMASK}; {USE_WORKER}" if is_private else USE_UMASK
-    return f"; {cause}, so run `{command}`; to prevent this, {prevention}"
+    prevention = f"{USE_UMASK}; if it makes private folders on purpose, {SEE_WORKER}" if is_private else USE_UMASK
+    return f"{cause}, so run `{command}`; to prevent this, {prevention}"
+
+
+def _group_of_all_writers(root: str) -> int | None:
+    """Return the root's group, if this user is in it, and other users must be in it to write there."""
+    status = Path(root).stat()
+    is_public = status.st_mode & stat.S_IWOTH
+    return status.st_gid if _is_own_group(status.st_gid) and not is_public else None
 
 
 def _command(path: Path, owner: int, changes: list[list[str]], *, with_subfolders: bool) -> str:

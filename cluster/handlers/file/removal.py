@@ -58,7 +58,7 @@ from garbagetruck.cluster.handlers.file.fence import (
 )
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
-from garbagetruck.cluster.handlers.file.permissions import permission_remedy
+from garbagetruck.cluster.handlers.file.permissions import with_advice
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
 from garbagetruck.cluster.handlers.file.roots import mount_of, mount_within
 from garbagetruck.cluster.handlers.file.sizes import bytes_of, bytes_within
@@ -225,18 +225,21 @@ class Removal:
             return self.interrupted(STOPPED)
         except ForbiddenError as error:
             return self._failed(str(error), retryable=False, of_target=True)
+        except PermissionError as error:
+            return self._denied(error)
         except OSError as error:
-            problem = f"{self.place.target}: {error.strerror or error}{self._remedy(error)}"
+            problem = f"{self.place.target}: {error.strerror or error}{_REMEDIES.get(error.errno or 0, '')}"
             return self._failed(problem, of_target=is_of_target(error, self.place))
         return self._succeeded() if self._removed else self._with_bytes(CleanupResult.already_gone())
 
-    def _remedy(self, error: OSError) -> str:
-        if not isinstance(error, PermissionError):
-            return _REMEDIES.get(error.errno or 0, "")
+    def _denied(self, error: PermissionError) -> CleanupResult:
         path = Path(self.place.path)
         if self._has_tombstone:
             path = path.with_name(self._tombstone.decode())
-        return permission_remedy(self.place.root.real, str(path))
+        problem = self._with_remains(f"{self.place.target}: {error.strerror or error}")
+        problem = with_advice(problem, self.place.root.real, str(path))
+        of_target = is_of_target(error, self.place)
+        return self._with_bytes(CleanupResult.failed(problem, of_target=of_target, untouched=self._untouched))
 
     def _succeeded(self) -> CleanupResult:
         if self._until_ms:

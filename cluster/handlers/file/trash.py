@@ -36,7 +36,7 @@ from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError, LockHeldError, try_lock
-from garbagetruck.cluster.handlers.file.permissions import trash_remedy
+from garbagetruck.cluster.handlers.file.permissions import with_trash_advice
 from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
     OnRemoved,
@@ -300,8 +300,8 @@ class Shard:
             try:
                 empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
             except PermissionError as error:
-                remedy = trash_remedy(f"{path_of(self.descriptor)}/{remains}")
-                raise PermissionError(error.errno, f"{error.strerror}{remedy}") from error
+                problem = with_trash_advice(str(error.strerror), f"{path_of(self.descriptor)}/{remains}")
+                raise PermissionError(error.errno, problem) from error
             os.rmdir(remains, dir_fd=self.descriptor)
         if self.look(remains) or self.look(f"{key}.{PURGING}"):
             raise FenceBusyError("another process is still purging it")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.file import trash, walk
-from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, ObservationError, Verdict
+from garbagetruck.cluster.handlers.interface import ObservationError, Verdict
 from tests.integration.cleanup.calls import clean, file_handler
 from tests.programs import program
 from tests.support.users import ANN, BOB, needs_root
@@ -87,6 +87,8 @@ CASES = {
     "private folder": ({"a": 0o700, "a/b": 0o500}, "a", SHARED_GROUP),
     "folder of another group": ({"a": 0o775, "a/b": 0o775}, "a", SERVICE),
     "file in a subfolder of another group": ({"a": 0o775}, "a/part", SERVICE),
+    "folder with a long name": ({"a" * 150: 0o2755, "a" * 150 + "/b": 0o2755}, "a" * 150, SHARED_GROUP),
+    "file with a long name": ({"a" * 230: 0o2755}, "a" * 230 + "/part", SHARED_GROUP),
     "name that a shell would run": ({"it's $(exit 1)": 0o2755}, "it's $(exit 1)", SHARED_GROUP),
 }
 
@@ -99,7 +101,6 @@ async def test_command_of_the_error_lets_the_cleanup_succeed(root, tmp_path, cas
     os.link(file, kept := root / "kept")
     error = await error_of_cleanup(root, target, 1, **options)
     assert "UMask=0007" in error
-    assert len(error) < ERROR_CHARACTERS_MAX
 
     tmp_path.chmod(0o700)
     follow(error, tmp_path)
@@ -119,8 +120,22 @@ async def test_node_outside_the_group_is_told_to_join_it(root):
     with as_node(group=NODE):
         async with file_handler(root) as handler:
             result = await clean(handler, "a/part")
-    assert f"add user {NODE} to the group {SHARED_GROUP}" in result.error
+    assert f"add user {NODE} to its group {SHARED_GROUP}" in result.error
     assert await error_of_cleanup(root, "a/part", 2) == ""
+
+
+async def test_public_root_gets_no_advice_to_change_the_group(root):
+    """The service can write there without being in the root's group, so its `chgrp` would fail."""
+    root.chmod(0o777)
+    make_upload(root, {"a": 0o775}, group=SERVICE)
+    assert f"add user {NODE} to its group {SERVICE}" in await error_of_cleanup(root, "a/part", 1)
+
+
+async def test_command_that_is_too_long_is_left_out_whole(root):
+    deep = "a" * 250 + "/" + "b" * 250
+    make_upload(root, {"a" * 250: 0o2770, deep: 0o2755})
+    error = await error_of_cleanup(root, f"{deep}/part", 1)
+    assert error.endswith("has the mode 2755, so run …")
 
 
 async def test_command_of_a_failed_purge_lets_it_succeed(root, tmp_path):
