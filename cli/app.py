@@ -23,7 +23,8 @@ from typing_extensions import override
 
 from garbagetruck import __version__
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
-from garbagetruck.base.printing import printable, without_tickets
+from garbagetruck.base.printing import printable
+from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import spare_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, examples_text
 from garbagetruck.cli.exits import Exit, UsageError
@@ -174,7 +175,7 @@ def _printable_errors() -> Iterator[None]:
         yield
     except Exception as error:
         if hasattr(error, "show") and hasattr(error, "message") and type(error).__name__ != "NoArgsIsHelpError":
-            error.message = printable(without_tickets(error.message))
+            error.message = printable(with_tickets_hidden(error.message))
         raise
 
 

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, NoReturn
 
 import typer
 
-from garbagetruck.base.printing import printable, without_tickets
+from garbagetruck.base.printing import printable
+from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.flags import Output, prints_to_terminal
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import quoted
@@ -59,7 +60,7 @@ def note(*lines: str) -> None:
     """Print to stderr, and ignore a failure to do so. A newline within a line is escaped, and a ticket is hidden."""
     if sys.stderr is not None:  # it was closed, and `print` would take standard output
         with suppress(OSError):
-            text = without_tickets("\n".join(map(printable, lines)))
+            text = with_tickets_hidden("\n".join(map(printable, lines)))
             print(text, file=sys.stderr, flush=True)  # noqa: T201  # a command line prints
 
 

@@ -83,7 +83,7 @@ class Warnings:
         name, remedies = _name_of(uid), []
         with suppress(OSError):  # the command may have removed the folder
             if (found := self.folder.stat()).st_uid != uid and not found.st_mode & 0o022:
-                remedies.append(f"""run `sh -c 'chown {name} "$TMPDIR" && exec "$@"' - COMMAND`""")
+                remedies.append(f"""use `garbagetruck run -- sh -c 'chown {name} "$TMPDIR" && exec "$@"' - COMMAND`""")
             if closed := next((each for each in reversed(self.folder.parents) if not _may_enter(uid, each)), None):
                 remedies.append(f"use another --dir, because that user cannot enter {closed}")
         if remedies:
@@ -102,7 +102,8 @@ def _check_java(argv: Sequence[str], variables: Mapping[str, str]) -> None:
     options = [*argv, *(variables.get(name, "") for name in JAVA_VARIABLES)]
     has_option = any(JAVA_OPTION in each for each in options)
     if not has_option and "java" in programs_in(argv):
-        note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; to change that, run `{JAVA_REMEDY}`")
+        remedy = f"to change that, start your command with `garbagetruck run -- {JAVA_REMEDY}`"
+        note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; {remedy}")
 
 
 def _users_named(words: Sequence[str]) -> Iterator[int]:

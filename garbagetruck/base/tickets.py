@@ -2,10 +2,12 @@
 
 import re
 
+from garbagetruck.base.printing import without_tickets
 from garbagetruck.base.roots import TICKET_PREFIX
 
 _BEGINNING = re.compile(rf"{TICKET_PREFIX}[\w-]{{5}}[JZp5]bEE", re.ASCII)
 """FORMAT. The base64 of a checksum of 4 bytes, and of how msgpack begins a list of 6 with a secret of 16 bytes."""
+_WORD = re.compile(rf"{TICKET_PREFIX}[\w-]+", re.ASCII)
 _LONG_WORD = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}", re.ASCII)
 
 
@@ -17,6 +19,11 @@ def has_ticket(text: str) -> bool:
 def resembles_ticket(text: str) -> bool:
     """As `has_ticket`, but also true of a ticket whose beginning was changed."""
     return has_ticket(text) or bool(_LONG_WORD.fullmatch(text.strip()))
+
+
+def with_tickets_hidden(text: str) -> str:
+    """As `without_tickets`, but a name such as `gtt_orders_2027_01_partition_1` stays, so that a command works."""
+    return _WORD.sub(lambda word: without_tickets(word[0]) if has_ticket(word[0]) else word[0], text)
 
 
 def ticket_as_name_warning(remedy: str) -> str:

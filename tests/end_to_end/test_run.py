@@ -261,7 +261,7 @@ def test_other_user_is_warned_of_with_a_remedy(bench, argv):
     code, _, err = bench.run(*argv)
     assert (code, err.count("Warning: user nobody"), "--dir" in err) == (1, 1, False)
     assert err.startswith("Warning") or argv[0] == sys.executable
-    remedy = shlex.split(re.search("`(.*) COMMAND`", err)[1])
+    remedy = shlex.split(re.search("`garbagetruck run (.*) COMMAND`", err)[1])
     assert bench.run(*remedy, *argv)[::2] == (0, "")
 
 
@@ -289,8 +289,8 @@ def test_remedy_for_java_works_as_printed(bench):
     java = [str(program("java")), "-XshowSettings:properties", "-version"]
     _, _, err = bench.run("--", *java)
     assert "java.io.tmpdir = /tmp\n" in err
-    remedy = re.search("`(.*) COMMAND`", err)[1]
-    _, _, err = bench.run("--", *shlex.split(remedy), *java)
+    remedy = re.search("`garbagetruck run (.*) COMMAND`", err)[1]
+    _, _, err = bench.run(*shlex.split(remedy), *java)
     assert re.search(r"java.io.tmpdir = \S+/gt0\w+\n", err)
     assert "Warning" not in err
 

@@ -99,3 +99,9 @@ def test_note_without_standard_error_prints_nothing(capsys, monkeypatch):
     monkeypatch.setattr("sys.stderr", None)
     note("a warning")
     assert capsys.readouterr().out == ""
+
+
+def test_note_leaves_a_name_that_only_begins_like_a_ticket(capsys):
+    command = "garbagetruck lease acquire --unkeep gtt_orders_2027_01_03_partition_1"
+    note(command)
+    assert capsys.readouterr().err == f"{command}\n"
