@@ -12,13 +12,14 @@ from pathlib import Path
 
 import shortuuid
 from django.conf import settings
+from django.db import transaction
 from django.urls import path
 from django.utils.encoding import force_str
 from django_drf_filepond import views
 from django_drf_filepond.api import store_upload
 from django_drf_filepond.models import TemporaryUpload
-from django_drf_filepond.uploaders import FilepondFileUploader
-from rest_framework.exceptions import APIException, NotFound
+from django_drf_filepond.uploaders import FilepondFileUploader, FilepondStandardFileUploader
+from rest_framework.exceptions import APIException, NotFound, ParseError
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
@@ -78,6 +79,8 @@ class ProcessView(views.ProcessView):
 
     def post(self, request: Request) -> Response:
         uploader = FilepondFileUploader.get_uploader(request)
+        if isinstance(uploader, FilepondStandardFileUploader) and not request.FILES:
+            raise ParseError("The request has no file.")  # its cleanup would find nothing, and raise a warning
         upload_id = shortuuid.uuid()
         with new_upload(upload_id):
             return uploader.handle_upload(request, upload_id, file_id=shortuuid.uuid())
@@ -116,8 +119,9 @@ class SubmitView(APIView):
 
     def post(self, request: Request) -> Response:
         upload_id = request.POST.get("filepond", "")
-        with existing_upload(upload_id):
-            if not TemporaryUpload.objects.filter(upload_id=upload_id).exists():
+        with existing_upload(upload_id), transaction.atomic():
+            # The row's lock makes a second submission or a revert wait until the file is copied.
+            if not TemporaryUpload.objects.select_for_update().filter(upload_id=upload_id).first():
                 raise NotFound
             stored = store_upload(upload_id, destination_file_path=upload_id)
         return Response({"stored": stored.file.name})

@@ -8,6 +8,7 @@ import re
 import shlex
 import shutil
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
@@ -163,10 +164,21 @@ def test_i14_finished_and_cancelled_uploads_raise_no_alarm(reader, kind):
     for each in (kind(reader.site) for _ in range(8)):
         assert kind is Tus or each.send(0) == 200
         assert each.cancel() == 204
+    for _ in range(8 if kind is FilePond else 0):
+        assert finished[0].post_form('name="filepond"', b"no file", {})[0] == 400
 
     reader.outlast_the_pause(kind)
     assert all(each.result() == each.content for each in finished)
     assert json.loads(reader.desk.type("garbagetruck status --strict -o json"))["cleanup"]["finds_nothing"] == []
+
+
+def test_submission_that_races_a_revert_leaves_no_unrecorded_copy(reader):
+    with ThreadPoolExecutor(2) as threads:
+        for _ in range(30):
+            upload = WholeFilePond(reader.site)
+            submitting, cancelling = threads.submit(upload.submit), threads.submit(upload.cancel)
+            assert (submitting.result(), (upload.root / "stored" / upload.id).exists()) in ((200, True), (404, False))
+            assert cancelling.result() in (204, 404)
 
 
 @both

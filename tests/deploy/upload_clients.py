@@ -88,15 +88,18 @@ class FilePond(Upload):
     service, port = "filepond", 8000
 
     def begin(self):
-        return self.post_form('name="filepond"', b"{}", {"Upload-Length": len(self.content)})
+        return self.begin_with('name="filepond"', b"{}", {"Upload-Length": len(self.content)})
+
+    def begin_with(self, disposition, value, headers):
+        status, _, body = self.post_form(disposition, value, headers)
+        assert status == 200, body
+        return body.decode()
 
     def post_form(self, disposition, value, headers):
         start = f"--{BOUNDARY}\r\nContent-Disposition: form-data; {disposition}\r\n\r\n"
         form = start.encode() + value + f"\r\n--{BOUNDARY}--\r\n".encode()
         headers |= {"Content-Type": f"multipart/form-data; boundary={BOUNDARY}"}
-        status, _, body = self.request("POST", "/fp/process/", headers, form)
-        assert status == 200, body
-        return body.decode()
+        return self.request("POST", "/fp/process/", headers, form)
 
     def patch(self, offset):
         headers = {"Upload-Offset": offset, "Upload-Length": len(self.content), "Upload-Name": "a.bin"}
@@ -126,4 +129,4 @@ class WholeFilePond(FilePond):
     """An upload in one request."""
 
     def begin(self):
-        return self.post_form('name="filepond"; filename="a.bin"', self.content, {})
+        return self.begin_with('name="filepond"; filename="a.bin"', self.content, {})
