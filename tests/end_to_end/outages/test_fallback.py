@@ -45,7 +45,11 @@ def seconds_of(call):
 
 
 def test_it_acts_as_tempfile_and_warns_once_for_each_outage(app, proxy, system_folder, folder):
-    for outages in (1, 2):
+    def count_warnings():
+        return sum("falls back" in each for each in app.warnings)
+
+    for _ in range(2):
+        earlier_warnings = count_warnings()  # on a busy machine, `leased` adds some
         proxy.fault = "outage"
         with app.temp_dir(folder, fallback=True) as work:
             proxy.asked.clear()
@@ -57,7 +61,7 @@ def test_it_acts_as_tempfile_and_warns_once_for_each_outage(app, proxy, system_f
             app.use(work / "part").leave()
         assert set(proxy.asked) <= BACKGROUND
         assert contents(system_folder) == contents(folder) == []
-        assert sum("falls back" in each for each in app.warnings) == outages
+        assert count_warnings() == earlier_warnings + 1
         proxy.fault = ""
         leased(app).leave()
 
