@@ -59,7 +59,7 @@ class Job:
     async def running(self, exits=0, **options):
         task = asyncio.create_task(self.run(**options))
         try:
-            await eventually(lambda: self.started.exists() or task.done())
+            await eventually(lambda: (self.started.exists() and self.started.read_text()) or task.done())
             yield
         finally:
             self._end.touch()
