@@ -24,7 +24,6 @@ const NOT_ENDED_YET = "a ticket is not ended yet, so its thing may stay until it
 const TICKET_AS_NAME =
   "the resource's name looks like a ticket. A lease on that name does not protect the ticket's file, and shows the " +
   "ticket to everybody who may list leases; to protect the file, call use(ticket, body)";
-const LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once";
 
 const waiting = [];
 const graceWarnings = new Set();
@@ -203,6 +202,6 @@ async function read(name, filter, timeoutMs) {
 }
 
 module.exports = {
-  LOW_LEVEL_REMEDY, acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, knowsOnBehalf, later,
-  outage, postponed, read, release, route, stream, takeBack, tell, temporaryHolder, warn, withinMs,
+  acquire, call, chunks, connect, defaultHolder, endTicket, endTicketOrPostpone, knowsOnBehalf, later, outage,
+  postponed, read, release, route, stream, takeBack, tell, temporaryHolder, warn, withinMs,
 };

@@ -10,11 +10,11 @@
 const { randomUUID } = require("node:crypto");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Attachment, HEARTBEAT_MS_MAX } = require("./attachment");
-const { LOW_LEVEL_REMEDY, acquire, call, chunks, defaultHolder, knowsOnBehalf } = require("./calls");
-const { outage, postponed, tell, warn, withinMs } = require("./calls");
+const { acquire, call, chunks, defaultHolder, knowsOnBehalf, outage, postponed, tell, warn, withinMs } = require("./calls");
 const { errorOf, follows, heard, isSameCluster, retryDelayMs } = require("./connection");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, remainingMs } = require("./deadline");
 const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
+const { LOW_LEVEL_REMEDY } = require("./text");
 const { forgetKeep, keepsRepeated, noteKeep, repetitionOf } = require("./keeps");
 const { LeakedLeases, RELEASES_REMEMBERED_MAX } = require("./leaked_leases");
 

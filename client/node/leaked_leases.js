@@ -4,9 +4,10 @@
 // - An acquire of unknown outcome is named by its request id. That never creates a lease.
 "use strict";
 
-const { LOW_LEVEL_REMEDY, call, chunks, warn } = require("./calls");
+const { call, chunks, warn } = require("./calls");
 const { errorOf } = require("./connection");
 const { isOver } = require("./error");
+const { LOW_LEVEL_REMEDY } = require("./text");
 
 const REQUEST_AGE_MS_MAX = 60_000; // for so long, in cluster time, a delayed acquire can still be applied
 const RELEASES_REMEMBERED_MAX = 4096; // of each sort, to repeat them after a restore

@@ -13,7 +13,7 @@ const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
 const scratch = require("./scratch");
 const { shared } = require("./sharing");
-const { emitWarning } = require("./text");
+const { LOW_LEVEL_REMEDY, emitWarning } = require("./text");
 
 const FOLDERS_REMEMBERED_MAX = 1024;
 const SESSIONS_MAX = 4; // each TTL has its own; beyond this many, those without blocks are closed
@@ -30,9 +30,7 @@ const USED_BEFORE =
   "was used before. Either its message came twice, or an operator ended it, or two receivers share it; " +
   "call handOver once for each receiver";
 const TOO_OLD = "tempDir, tempFile, use and takeOver need version 0.4 on every node; upgrade the cluster";
-const KEEP_TOO_OLD =
-  "keepAs, and keep() without a lease, need version 0.5 on every node; " +
-  "upgrade every node, or if the cluster is new, start each of its nodes once";
+const KEEP_TOO_OLD = `keepAs, and keep() without a lease, need version 0.5 on every node; ${LOW_LEVEL_REMEDY}`;
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
