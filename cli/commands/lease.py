@@ -475,7 +475,10 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
 
 
 def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_ms: int | None, **options: Any) -> int:
-    """Return the exit code. `options`: as for `TicketCommand`. A block implies --existing and --resume."""
+    """Run the command in a `use` block of the ticket, and return the exit code.
+
+    `options` are those of `TicketCommand`. A block implies --existing and --resume.
+    """
     from garbagetruck.cli.processes.ticket_exec import TicketCommand
 
     if invocation.request_id:

@@ -32,7 +32,7 @@ JAVA_VARIABLES = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
 JAVA_REMEDY = (
     r"""sh -c 'export JAVA_TOOL_OPTIONS="$JAVA_TOOL_OPTIONS -Djava.io.tmpdir=\"$TMPDIR\""; exec "$@"' - COMMAND"""
 )
-"""The variable serves wherever `java` stands in the command. Only a shell within `run` knows TMPDIR."""
+"""A wrapper that gives TMPDIR to Java, wherever `java` stands in COMMAND. Only a shell within `run` knows TMPDIR."""
 
 
 @dataclass

@@ -67,7 +67,10 @@ class TicketCommand(ExecCommand[Lease | None]):
             raise invalid("--keep-resource", f"{problem}; leave the flag out, and let the command copy it")
 
     async def _run_with_lock(self, lease: Lease | None) -> int:
-        """The lock is never released, because that would also end it for a process that the command leaves running."""
+        """Run the command with a lock on the thing, and return the exit code.
+
+        The lock is never released, because that would also end it for a process that the command leaves running.
+        """
         held = blocks.held_by(self._block)
         lock = None if lease is None else places.lock(held.place, is_part=held.is_part)
         if lock is not None and lock.descriptor is not None:

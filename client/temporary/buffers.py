@@ -16,7 +16,7 @@ from typing import Any
 from garbagetruck.base.nfs import is_nfs
 
 BUFFER_TYPE_IDS = frozenset(map(id, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)))
-"""Comparing the types themselves would call a foreign metaclass."""
+"""The ids of the types that buffer writes. Comparing the types themselves would call a foreign metaclass."""
 INNER_ATTRIBUTES = {io.TextIOWrapper: "buffer", io.BufferedWriter: "raw", io.BufferedRandom: "raw"}
 """Where each layer of `open` stores the layer below it."""
 LAYERS_MAX = 8

@@ -271,7 +271,7 @@ class Features:
     doubt_replaces_brakes = Since(12)
     """The brakes do not count holders that never came back after a restore, while their things are in doubt."""
     moved_steps = Since(12)
-    """`moved_things` also holds for a resource with several cleanups, such as an upload's rows and its folder."""
+    """A resource with several cleanups raises no alarm for finding nothing, if a holder saw its thing's name gone."""
 
 
 @lru_cache(maxsize=16)

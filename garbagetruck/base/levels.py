@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once"
-"""For a message whose writer does not know the members."""
+"""The remedy for a low feature level, for a message whose writer does not know the members."""
 
 
 class Versioned(Protocol):

@@ -17,12 +17,12 @@ def has_ticket(text: str) -> bool:
 
 
 def resembles_ticket(text: str) -> bool:
-    """As `has_ticket`, but also true of a ticket whose beginning was changed."""
+    """Whether the text contains a ticket, or is one whose beginning was changed."""
     return has_ticket(text) or bool(_LONG_WORD.fullmatch(text.strip()))
 
 
 def with_tickets_hidden(text: str) -> str:
-    """As `without_tickets`, but a name such as `gtt_orders_2027_01_partition_1` stays, so that a command works."""
+    """Hide the tickets in a text. A name such as `gtt_orders_2027_01_partition_1` stays, so that a command works."""
     return _WORD.sub(lambda word: without_tickets(word[0]) if has_ticket(word[0]) else word[0], text)
 
 

@@ -3,7 +3,7 @@
 The usual cause is a program that makes its own subfolder with the umask 022, so that only its owner can delete there.
 
 - A command changes only folders. A file may be private, or have a hard link that is still in use.
-- A command runs as the folder's owner. If that user swaps a folder for a link, the command gains them nothing.
+- Outside the trash, a command runs as the folder's owner, who so gains nothing by swapping a folder for a link.
 
 All of this blocks, and changes nothing. A folder that cannot be examined gives no advice.
 """
@@ -20,7 +20,7 @@ from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX
 
 DENIED = "Permission denied"
 UNCUT_CHARACTERS_MAX = ERROR_CHARACTERS_MAX - 32
-"""A longer error may lose its end, so its advice comes first. The executor puts a few words before some errors."""
+"""The longest error that is sure to stay whole, although the executor puts a few words before some errors."""
 USE_UMASK = "give its program the umask 007 (`UMask=0007` in its unit)"
 SEE_WORKER = "see `garbagetruck docs deploy/any-user`"
 
@@ -32,11 +32,11 @@ def with_advice(problem: str, root: str, path: str) -> str:
         return problem
     if len(problem) + len(advice) < UNCUT_CHARACTERS_MAX:
         return f"{problem}; {advice}"
-    return f"{DENIED}; {advice}; {problem}"
+    return f"{DENIED}; {advice}; {problem}"  # its end may be cut, so the advice comes first
 
 
 def with_trash_advice(problem: str, entry: str) -> str:
-    """As `with_advice`, for a folder in the trash. Only root and this user can reach it, and its owner cannot."""
+    """Add advice to the error of a purge. The command runs as root, since a folder's owner cannot enter the trash."""
     with suppress(OSError):
         if _first_closed_folder(Path(entry)):
             command = f"sudo find {shlex.quote(entry)} -type d -exec chown {os.geteuid()} {{}} +"
@@ -88,7 +88,7 @@ def _is_own_group(gid: int) -> bool:
 
 
 def _advice(root: str, path: Path, closed: os.stat_result, *, with_subfolders: bool) -> str:
-    """`closed` is the status of `path`, or with `with_subfolders` that of any folder at or below it."""
+    """Return the cause and its remedy. `closed` is the status of `path`, or with `with_subfolders` of one below it."""
     cause = f"a folder of user {closed.st_uid} has the mode {stat.S_IMODE(closed.st_mode):o}"
     changes = [["chmod", "g+rwx,a-t" if closed.st_mode & stat.S_ISVTX else "g+rwx"]]
     if not _is_own_group(closed.st_gid):
