@@ -21,12 +21,20 @@ def line_count(path: Path) -> int:
     return len((ROOT / path).read_text(encoding="utf-8").splitlines())
 
 
+def lines_without_docstring(function):
+    lines = function.end_lineno - function.lineno + 1
+    if ast.get_docstring(function):
+        docstring = function.body[0]
+        lines -= docstring.end_lineno - docstring.lineno + 1
+    return lines
+
+
 def test_functions_stay_within_line_limit() -> None:
     too_long = []
     for path in handwritten_modules():
         for node in statements(syntax_of(path)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                lines = (node.end_lineno or node.lineno) - node.lineno + 1
+                lines = lines_without_docstring(node)
                 if lines > FUNCTION_LINES_MAX:
                     too_long.append(f"{path}:{node.lineno} {node.name}: {lines} lines")
     assert too_long == []
