@@ -92,7 +92,8 @@ def _leaves(error: BaseException) -> list[BaseException]:
 
 
 def _judged(scenario: Scenario, plan: Plan, history: History, began_ns: int, repeat: str) -> Report:
-    violations, doubts = violations_of(history), doubts_of(history)
+    violations = violations_of(history)
+    doubts = doubts_of(history)
     return Report(
         scenario=scenario.name,
         seed=plan.seed,

@@ -91,7 +91,8 @@ class Stage:
             raise FaultUnavailable(f"{fault.name}: {why_not}")
         began_ns = self._now_ns()
         if self._starts_timing:
-            self._timed_from_ns, self._starts_timing = began_ns, False
+            self._timed_from_ns = began_ns
+            self._starts_timing = False
         self._say(fault.name)
         try:
             await fault.inject(self.cluster)
@@ -131,7 +132,8 @@ class Stage:
 
     async def progress(self) -> None:
         """Wait until a call succeeds that was sent after this one. Within `PROGRESS_S_MAX`, or it is a finding."""
-        since_ns, seen = self._now_ns(), len(self._history.records)
+        since_ns = self._now_ns()
+        seen = len(self._history.records)
 
         def has_progressed() -> bool:
             fresh = self._history.records[seen:]
@@ -195,7 +197,8 @@ class Stage:
         Only a stall during the faults since the previous such checks counts. A scenario whose load stalls this process
         passes in `stalled_ms`, as another process saw it.
         """
-        now_ns, self._starts_timing = self._now_ns(), True
+        now_ns = self._now_ns()
+        self._starts_timing = True
         if stalled_ms is None:
             stalled_ms = self._history.longest_standstill_ms(self._timed_from_ns, now_ns)
         self._find(Finding(what=what, holds=holds, at_ns=now_ns, stalled_ms=stalled_ms))

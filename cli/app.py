@@ -191,7 +191,8 @@ def _flag_with_several_values(command: Any, words: list[str]) -> str:
 class Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
-        own, self.commands = self.commands, LazyCommands(COMMANDS, _load)
+        own = self.commands
+        self.commands = LazyCommands(COMMANDS, _load)
         self.commands.update(own)
 
     @override

@@ -97,7 +97,8 @@ async def locate(invocation: Invocation, truck: Truck) -> tuple[Invocation, Stor
 
     It prefers a resource that is not cleaned yet, and asks nothing that would count as a refusal.
     """
-    names, found = _names_of(invocation.resource), []
+    names = _names_of(invocation.resource)
+    found = []
     with suppress(errors.GarbageTruckError):  # the command's own error is the one to report
         who = await truck.access.who() if names else None
         grant = who.grant if who and who.mode != "off" else None
@@ -241,11 +242,13 @@ def _read_pages(
 
     async def work(truck: Truck) -> Page[T]:
         items: list[T] = []
-        token, left = invocation.page_token, limit
+        token = invocation.page_token
+        left = limit
         while True:
             page = await listing(truck, min(PAGE_ITEMS_MAX, left)).page(token)
             items += page.items
-            token, left = page.next_page_token, left - len(page.items)
+            token = page.next_page_token
+            left = left - len(page.items)
             if not token or left <= 0:
                 take(items)
                 return page

@@ -34,7 +34,9 @@ def in_foreground(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None
 
 def _run(coroutine: Coroutine[Any, Any, None]) -> None:
     """Block until the coroutine ends. Each of the first two interruptions cancels it, and waits for its end."""
-    first, second, ended = Future[None](), Future[None](), Future[None]()
+    first = Future[None]()
+    second = Future[None]()
+    ended = Future[None]()
 
     async def main() -> None:
         task = asyncio.create_task(coroutine)

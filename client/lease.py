@@ -170,10 +170,12 @@ class Described:
         self._decoded: LeaseSummary | None
         if isinstance(record, LeaseSummary):
             self.is_active = record.state is LeaseState.ACTIVE
-            self._decoded, self._encoded = record, b""
+            self._decoded = record
+            self._encoded = b""
         else:
             self.is_active = record.state == lease_pb2.LEASE_STATE_ACTIVE
-            self._decoded, self._encoded = None, record.SerializeToString()
+            self._decoded = None
+            self._encoded = record.SerializeToString()
         self._replaced: LeaseSummary | None = None  # kept apart, so that a thread that is decoding cannot undo it
 
     @property

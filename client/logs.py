@@ -26,7 +26,8 @@ class _Writer:
     def __init__(self) -> None:
         self._waiting: deque[tuple[Context, logging.LogRecord]] = deque(maxlen=RECORDS_WAITING_MAX)
         self._writing = threading.Lock()
-        self._second, self._patience_s = 0, 0.0
+        self._second = 0
+        self._patience_s = 0.0
 
     def add(self, record: logging.LogRecord) -> None:
         self._waiting.append((copy_context(), record))
@@ -37,7 +38,8 @@ class _Writer:
         except RuntimeError:  # Python is ending, or has no room for a thread
             self._write()
         if int(began_s := monotonic_s()) != self._second:
-            self._second, self._patience_s = int(began_s), HANDLERS_S_MAX
+            self._second = int(began_s)
+            self._patience_s = HANDLERS_S_MAX
         if self._writing.acquire(timeout=max(0.0, self._patience_s)):
             self._writing.release()
         self._patience_s -= monotonic_s() - began_s
@@ -66,7 +68,8 @@ def logger_of(name: str) -> logging.Logger:
 
 def _filter(record: logging.LogRecord) -> bool:
     if not (message := record.getMessage()).isprintable():
-        record.msg, record.args = printable(message), ()
+        record.msg = printable(message)
+        record.args = ()
     if threading.current_thread().name != CLIENT_THREAD:
         return True
     _WRITER.add(record)

@@ -89,7 +89,8 @@ class SharedClient(TemporaryCalls):
                 self._truck(key)
 
     def _close_for_now(self) -> None:
-        timer, self._reopening = self._reopening, None
+        timer = self._reopening
+        self._reopening = None
         self.close_idle()
         PROCESS.stop_unused_probes()
         if timer is not None and timer.is_alive():
@@ -134,7 +135,8 @@ class SharedClient(TemporaryCalls):
             self._lock.release()
 
     def _forget(self) -> None:
-        self._lock, self._keeps = threading.RLock(), None
+        self._lock = threading.RLock()
+        self._keeps = None
 
 
 def _key() -> tuple[object, ...]:

@@ -294,7 +294,8 @@ class Truck(Leases, TemporaryCalls, Openable):
             try:
                 async with aclosing(responses):
                     async for response in responses:
-                        failing_since, was_accepted = None, True
+                        failing_since = None
+                        was_accepted = True
                         backoff = CallBackoff(self._caller.world.random)
                         answering = incarnation_of_answer(response)
                         _require_same_events(incarnation, answering)
@@ -340,7 +341,9 @@ def connect(
     if endpoints is None:
         endpoints = os.environ.get("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT
         if redirects := [each.redirect for each in OBSERVERS.copy() if each.redirect]:
-            endpoints, token, tls = redirects[0](), "", False
+            endpoints = redirects[0]()
+            token = ""
+            tls = False
         namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
     credentials = Credentials(token=token, tls=tls)
     addresses = addresses_of(endpoints)

@@ -118,7 +118,8 @@ def program_labels(script: str) -> dict[str, str]:
 def real_world() -> World:
     """Use the system's clock and randomness, and a thread of the client's own."""
     # A counter, because `uuid4` releases the GIL for each id. A forked child inherits the prefix, not the pid.
-    prefix, numbers = secrets.token_urlsafe(15), itertools.count()
+    prefix = secrets.token_urlsafe(15)
+    numbers = itertools.count()
     return World(
         boottime_ns,
         random.Random(),

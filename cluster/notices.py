@@ -221,7 +221,8 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
         else:
             yield f"{risk}; that needs version 0.3 on every member", ""
     elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
-        mib_max, share = facts.bytes_max >> 20, min(facts.bytes / facts.bytes_max, 1)
+        mib_max = facts.bytes_max >> 20
+        share = min(facts.bytes / facts.bytes_max, 1)
         reach_ms = max(0, clock_ms - facts.since_ms)
         if reach_ms / share >= KEEPS_REACH_MS_MIN:
             return
@@ -282,7 +283,9 @@ def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
     reports = [(status.node_id, space) for status in heard for space in status.spaces]
     yield from dict.fromkeys(f"{node_id}: {space.warning}" for node_id, space in reports if space.warning)
     for title, space in merged(reports):
-        free, floor, trash = space.free_bytes, space.floor_bytes, space.trash_bytes
+        free = space.free_bytes
+        floor = space.floor_bytes
+        trash = space.trash_bytes
         is_purged_in_time = 0 < floor <= 2 * free and not space.purge_problem
         room = free + (trash or 0) if is_purged_in_time else free
         left = f"{title} has {format_bytes(free)} of {format_bytes(space.total_bytes)} free"
@@ -445,7 +448,8 @@ def _many_silent(
 
 
 def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
-    name, holders = sessions[0].namespace, sorted({each.holder for each in sessions})
+    name = sessions[0].namespace
+    holders = sorted({each.holder for each in sessions})
     ends_ms = min(each.until_ms for each in sessions)
     later = ", or later while its stream stays open" if any(each.has_stream for each in sessions) else ""
     text = (
@@ -575,7 +579,8 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
         if machine.was_restored_recently:
             text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
         text += f"; {UNHOLD_RISK}"
-        look, go_on = command("list", REFUSED_HOLD), command("unhold", REFUSED_HOLD)
+        look = command("list", REFUSED_HOLD)
+        go_on = command("unhold", REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
     if number := usage.refused_keeps:
         text = (
@@ -588,10 +593,12 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
 
 
 def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
-    advice, flag = "fix the errors, then retry", "--all"
+    advice = "fix the errors, then retry"
+    flag = "--all"
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
     if any(sentences.read_target_moved(each.last_error) for each in oldest):  # a plain retry would fail again
-        advice, flag = "a target has moved; check that its data moved too, then retry", "--retarget"
+        advice = "a target has moved; check that its data moved too, then retry"
+        flag = "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
     go_on = f"garbagetruck cleanup retry -n {name} {flag}"
     return Notice(Wait.DEAD_LETTER, text, f"{LIST} -n {name} --state dead_letter", go_on, name)

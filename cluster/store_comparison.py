@@ -76,7 +76,9 @@ def compare(handler: str, sights: Sights, records: Records) -> Comparison:
     """`sights` has all handlers of the node."""
     row = records.get(handler)
     recorded = {each.name: each for each in (row.stores if row else ())}
-    stores, problems, new = [], [], []
+    stores = []
+    problems = []
+    new = []
     for seen in sights[handler]:
         known = recorded.get(seen.name)
         if known is not None and _link_was_swapped(known, seen):
@@ -211,7 +213,8 @@ def with_stores(handler: str, records: Records, stores: Stores, *, only: bool = 
     A moved store that a swapped link has left stays under another name, so that it has its spelling after a rollback.
     """
     row = records.get(handler, HandlerStores(handler))
-    before, spellings = () if only else row.stores, {each.name: each.spelling for each in stores}
+    before = () if only else row.stores
+    spellings = {each.name: each.spelling for each in stores}
     moved = (each for each in before if each.spelling != each.prefix)
     left = (each for each in moved if each.name in spellings and spellings[each.name] != each.spelling)
     by_name = {each.name: each for each in (*before, *(replace(each, name=each.prefix) for each in left), *stores)}

@@ -85,7 +85,8 @@ class TurnBudget:
             self._next_turn()
 
     def _next_turn(self) -> None:
-        self._began_ns, self._is_turning = None, False
+        self._began_ns = None
+        self._is_turning = False
         while self._resting:
             asyncio.get_running_loop().call_soon(self._resting.pop())
         for woken in islice(chain(*self._waiters.values()), WOKEN_MAX):

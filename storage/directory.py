@@ -180,7 +180,8 @@ class DirectoryIncarnations(IncarnationStorage):
     @_on_executor("looking for activity in")
     def activity(self) -> Activity:
         highest = max((each.incarnation.number for each in self.cluster.reservations()), default=0)
-        heads, sizes = self.cluster.heads().values(), []
+        heads = self.cluster.heads().values()
+        sizes = []
         for path in listed(self.cluster.snapshots):
             with suppress(FileNotFoundError):  # deleted meanwhile
                 sizes.append(path.stat().st_size)
@@ -196,7 +197,8 @@ class DirectoryIncarnations(IncarnationStorage):
 #     end     = an empty chunk with a checksum of zeros; then number of chunks (8), their size (8),
 #               content digest (16), CRC32 of these three (4)
 
-WHOLE, PART = ".snap", ".part"
+WHOLE = ".snap"
+PART = ".part"
 HEADER_BYTES_MAX = 4_096
 GROUP_BYTES = 4 * 1024 * 1024
 """Chunks that are synced together."""
@@ -353,7 +355,8 @@ def _read_header(file: BinaryIO) -> SnapshotHeader | None:
     length = _LENGTH.unpack(head)[0] if len(head) == _LENGTH.size else HEADER_BYTES_MAX + 1
     if length > HEADER_BYTES_MAX:
         return None
-    body, expected = file.read(length), file.read(_LENGTH.size)
+    body = file.read(length)
+    expected = file.read(_LENGTH.size)
     if len(body) < length or expected != _LENGTH.pack(crc32(body)):
         return None
     try:
@@ -430,12 +433,15 @@ def append(folder: Path, incarnation: int, head: Head, entries: Sequence[Archive
         parts.append(_ENTRY.pack(entry.index, entry.term, entry.archived_at_ms, len(entry.payload), checksum))
         parts.append(entry.payload)
     content = b"".join(parts)
-    first, last = entries[0].index, entries[-1].index
-    before, segment = head.segments, Segment(first, last, len(content))
+    first = entries[0].index
+    last = entries[-1].index
+    before = head.segments
+    segment = Segment(first, last, len(content))
     newest = before[-1] if before else None
     offset = 0
     if newest is not None and newest.last_index == first - 1 and newest.size_bytes < SEGMENT_BYTES:
-        before, offset = before[:-1], newest.size_bytes
+        before = before[:-1]
+        offset = newest.size_bytes
         segment = Segment(newest.first_index, last, offset + len(content))
     path = folder / segment.name
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -508,7 +514,8 @@ class DirectoryArchive(ArchiveStorage):
     @_on_executor("archiving entries in", lock=True)
     def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
         rules.check_run(writer, entries)
-        number, last = writer.incarnation.number, entries[-1]
+        number = writer.incarnation.number
+        last = entries[-1]
         head = self._require_writer(writer)
         rules.require_next(writer, head.spans[-1] if head.spans else None, entries)
         grown = append(self.cluster.archive(number), number, head, entries)
@@ -546,7 +553,8 @@ class DirectoryArchive(ArchiveStorage):
 
     def _delete_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
         """Delete the segment files that lie entirely below `needed_index`, after removing them from the head."""
-        folder, head = self.cluster.archive(number), self.cluster.head(number)
+        folder = self.cluster.archive(number)
+        head = self.cluster.head(number)
         spans = rules.trimmed(head.spans, needed_index, keep_last=keep_last)
         kept = tuple(each for each in head.segments if any(each.overlaps(span) for span in spans))
         widened = [

@@ -66,4 +66,5 @@ def write_all(fd: int, content: bytes, offset: int) -> None:
     left = memoryview(content)
     while left:
         written = os.pwrite(fd, left, offset)
-        left, offset = left[written:], offset + written
+        left = left[written:]
+        offset = offset + written

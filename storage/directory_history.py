@@ -58,7 +58,8 @@ SLICE_BYTES_MAX = 8 * 1024 * 1024
 """One page of a search ends once it has read this much."""
 EXPIRE_FILES_MAX = 10
 
-HEAD, SUFFIX = "head.json", ".jsonl"
+HEAD = "head.json"
+SUFFIX = ".jsonl"
 FILE_CHANGED = "the file of this day was changed or deleted"
 
 R = TypeVar("R")
@@ -130,7 +131,8 @@ class DirectoryHistory(HistoryStorage):
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        search, rows_max = history.storable_search(search), min(rows_max, PAGE_ROWS_MAX)
+        search = history.storable_search(search)
+        rows_max = min(rows_max, PAGE_ROWS_MAX)
         return await self._run(self._reading, "searching the history in", lambda: self._page(search, after, rows_max))
 
     @override
@@ -184,9 +186,12 @@ class DirectoryHistory(HistoryStorage):
         return sizes
 
     def _corrected(self, head: Head, on_disk: dict[dt.date, int]) -> Head:
-        extent, sizes = head.extent, {}
+        extent = head.extent
+        sizes = {}
         for day in sorted({*head.sizes, *on_disk}):
-            path, counted, size = self._file(day), head.sizes.get(day), on_disk.get(day, 0)
+            path = self._file(day)
+            counted = head.sizes.get(day)
+            size = on_disk.get(day, 0)
             # Bytes beyond the count are a crash's, unless no line ends at the count any more.
             is_intact = counted == size or (
                 counted is not None and counted < size and _whole_lines(path, counted) == counted
@@ -211,7 +216,8 @@ class DirectoryHistory(HistoryStorage):
         """Exclude other writers, remove what a crash has left, and yield the head. Raises Fenced."""
         with locked(self._folder):
             self._require(incarnation)
-            stored, on_disk = self._stored_head(), self._sizes_on_disk()
+            stored = self._stored_head()
+            on_disk = self._sizes_on_disk()
             head = self._corrected(stored, on_disk)
             if head != stored:
                 self._put(head)
@@ -243,7 +249,8 @@ class DirectoryHistory(HistoryStorage):
 
     def _page(self, search: Search, after: Cursor | None, rows_max: int) -> Page:
         """A cursor is a day's number and an offset in its file."""
-        found, read_bytes = [], 0
+        found = []
+        read_bytes = 0
         for day, size in sorted(self._head().sizes.items(), reverse=True):
             number = _number(day)
             if not _day(search.since_ms) <= day <= _day(search.until_ms) or (after and number > after[0]):
@@ -317,7 +324,8 @@ def _row(line: Line) -> HistoryRow:
 
 def _matching(search: Search, block: bytes, start: int, path: Path) -> Iterator[tuple[int, HistoryRow]]:
     """Yield the block's matching rows with their offsets, the last first. Raises StorageDamaged."""
-    offset, prefix = start + len(block), search.name or search.name_prefix
+    offset = start + len(block)
+    prefix = search.name or search.name_prefix
     for text in reversed(block.split(b"\n")[:-1]):
         offset -= len(text) + 1
         try:
@@ -344,7 +352,8 @@ def _blocks(path: Path, end: int) -> Iterator[tuple[int, bytes]]:
             first, last = block.find(b"\n") + 1 if start else 0, block.rfind(b"\n") + 1
             if first < last:
                 yield start + first, block[first:last]
-                end, length = start + first, BLOCK_BYTES
+                end = start + first
+                length = BLOCK_BYTES
             elif start:
                 length *= 2
             else:

@@ -210,7 +210,8 @@ class MemoryArchive(ArchiveStorage):
         rules.check_run(writer, entries)
         archive = self._require_writer(writer)
         rules.require_next(writer, archive.spans[-1] if archive.spans else None, entries)
-        number, last = writer.incarnation.number, entries[-1]
+        number = writer.incarnation.number
+        last = entries[-1]
         for entry in entries:
             archive.entries[entry.index] = entry, entry_checksum(number, entry)
         archive.term = writer.term
@@ -275,7 +276,8 @@ class MemoryHistory(HistoryStorage):
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        search, rows = history.storable_search(search), self._cluster.rows
+        search = history.storable_search(search)
+        rows = self._cluster.rows
         end = len(rows) if after is None else bisect_left(rows, (after,))
         start = max(0, end - min(rows_max, PAGE_ROWS_MAX))
         found = [(cursor, row) for cursor, row in reversed(rows[start:end]) if search.matches(row)]

@@ -235,7 +235,8 @@ def needed_from(
     """
     oldest: dict[int, int] = {}
     for snapshot in snapshots:
-        number, index = snapshot.header.incarnation.number, snapshot.header.index
+        number = snapshot.header.incarnation.number
+        index = snapshot.header.index
         oldest[number] = min(index, oldest.get(number, index))
     before = max((each for each in {*spans, *oldest} if each < own), default=0)
     needed = {}

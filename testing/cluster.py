@@ -117,7 +117,8 @@ class Cluster:
         await asyncio.to_thread(self._advance, duration, asyncio.get_running_loop())
 
     def _advance(self, duration: Duration, loop: asyncio.AbstractEventLoop | None) -> None:
-        duration_ms, clients = milliseconds(duration, "duration"), self._clients
+        duration_ms = milliseconds(duration, "duration")
+        clients = self._clients
         if not 0 <= duration_ms <= ADVANCE_MS_MAX:
             raise invalid("duration", f"is {duration!r}; time only goes forward, by at most 100 years")
         self._require_idle()
@@ -184,7 +185,8 @@ class Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        entered, self._entered = self._entered, None
+        entered = self._entered
+        self._entered = None
         if entered is not None:
             entered.close()
 
@@ -217,7 +219,9 @@ class Cluster:
             self._process = NodeProcess(self._port.getsockname()[1])
             self._clients.addresses = frozenset({self.endpoints, self.endpoints.replace(HOST, "localhost")})
             OBSERVERS.add(self._clients)
-        self._functions, self._cleaned, self._attempts = {}, [], []
+        self._functions = {}
+        self._cleaned = []
+        self._attempts = []
         self._clients.outage = ""
         for session in self._clients.sessions.copy():
             if not session.is_beating:

@@ -102,7 +102,9 @@ class TestNode(Node):
             snapshots=self._snapshots,
             storage=self._snapshots,
         )
-        began_ns, skipped, disk = time.time_ns(), self._time.added_to, UnsyncedDisk()
+        began_ns = time.time_ns()
+        skipped = self._time.added_to
+        disk = UnsyncedDisk()
         return World(
             clocks=Clocks(time.monotonic_ns, skipped(time.monotonic_ns), skipped(lambda: began_ns)),
             random=random.SystemRandom(),
@@ -143,7 +145,8 @@ class TestNode(Node):
             self._api = api_server(self)
             await self._api.start()
         elif not is_open and self._api is not None:
-            api, self._api = self._api, None
+            api = self._api
+            self._api = None
             await api.stop(0)
 
     @override
@@ -186,7 +189,8 @@ class TestNode(Node):
             markers=Markers(self.settings.node.data_dir),
         ).handlers
         for each in made:
-            name, known = each.settings.name, self._handlers.find(each.settings.name)
+            name = each.settings.name
+            known = self._handlers.find(each.settings.name)
             moves = known is not None and known.handler.scheme != each.handler.scheme
             if moves and self.machine.names_handler(name):
                 raise ClusterError(f"a resource names the handler {name!r} already; set it before the first lease")

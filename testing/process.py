@@ -58,7 +58,8 @@ class NodeProcess:
 
     def stop(self) -> None:
         """Idempotent."""
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         if running is None:
             return
         process, pipe = running

@@ -43,7 +43,8 @@ class Server:
         signal.signal(signal.SIGTERM, lambda *_: self.end())
         threading.Thread(target=self._receive, args=(loop,), daemon=True).start()
         while True:
-            request, problem = await self._received.get(), ""
+            request = await self._received.get()
+            problem = ""
             try:
                 await self._serve(request)
             except (ClusterError, SettingsError, HandlerSettingsError) as error:
@@ -52,7 +53,8 @@ class Server:
                 assert self._node is not None
                 machine = self._node.machine
                 self._pipe.send(messages.Done(problem, machine.cleaned_names, machine.attempts, str(self._node.root)))
-                machine.cleaned_names, machine.attempts = [], []
+                machine.cleaned_names = []
+                machine.attempts = []
 
     def end(self, error: BaseException | None = None) -> NoReturn:
         """Nothing here is worth an orderly stop."""

@@ -138,7 +138,8 @@ class Skip:
         """The handlers for whose workers it has waited."""
 
     async def run(self, duration_ms: int) -> None:
-        machine, time = self._machine, self._time
+        machine = self._machine
+        time = self._time
         machine.until_ms = end_ms = time.skipped_ms + duration_ms
         try:
             wait_ms = WAIT_MS_MIN
@@ -153,7 +154,8 @@ class Skip:
             machine.until_ms = None
 
     def _next_stop_ms(self, end_ms: int, wait_ms: int) -> int | None:
-        now_ms, deadline_ms = self._time.skipped_ms, self._machine.first_deadline_ms(end_ms + ROUNDING_MS)
+        now_ms = self._time.skipped_ms
+        deadline_ms = self._machine.first_deadline_ms(end_ms + ROUNDING_MS)
         stops = [end_ms]
         if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
             stops.append(max(deadline_ms, now_ms + 1))
@@ -163,7 +165,8 @@ class Skip:
         return min((each for each in stops if each > now_ms), default=None)
 
     async def _do_what_is_due(self) -> None:
-        machine, queue = self._machine, self._node.core.queue
+        machine = self._machine
+        queue = self._node.core.queue
         while True:
             queue.tick()
             await queue.probe()
@@ -175,7 +178,8 @@ class Skip:
                 return
 
     async def _wait_for_workers(self) -> None:
-        executor, waiting = self._node.executor, self._machine.ready_counts()
+        executor = self._node.executor
+        waiting = self._machine.ready_counts()
         needed = {*waiting, *filter(executor.absences.discards, self._own_workers)}
 
         def unattended() -> set[str]:

@@ -38,7 +38,9 @@ class UnsyncedFile:
     def sync(self) -> None:
         pass
 
-    write_durably, sync_all, close = write, sync, sync
+    write_durably = write
+    sync_all = sync
+    close = sync
 
 
 class UnsyncedDisk(RealDisk):

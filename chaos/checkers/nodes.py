@@ -45,7 +45,8 @@ def time_is_fair(history: History) -> Iterator[str]:
     for sample in history.of(StatusSample):
         if sample.role != "leader":
             continue
-        at_most, at_least = sample.clock_ms - sample.asked_ns / NS_PER_MS, sample.clock_ms - sample.at_ns / NS_PER_MS
+        at_most = sample.clock_ms - sample.asked_ns / NS_PER_MS
+        at_least = sample.clock_ms - sample.at_ns / NS_PER_MS
         earlier = [lead_ms for term, lead_ms in lead_ms_max.items() if term < sample.term]
         bounds = [lead_ms_min[sample.term]] if sample.term in lead_ms_min else [max(earlier)] if earlier else []
         for bound in bounds:
@@ -81,7 +82,8 @@ def usage_is_bounded(history: History) -> Iterator[str]:
         if len(values) < SAMPLES_MIN or (history.grows and name != "threads"):
             continue
         quarter = len(values) // 4
-        early, late = max(values[quarter : 2 * quarter]), max(values[-quarter:])
+        early = max(values[quarter : 2 * quarter])
+        late = max(values[-quarter:])
         if late > early * GROWTH_MAX[name] and late - early > SLACK[name]:
             yield f"{name} of {whose} grew from {early} to {late}"
 

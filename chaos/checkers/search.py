@@ -100,8 +100,10 @@ class _Search:
 
     def run(self, steps_max: int) -> SearchResult:
         everything = (1 << len(self.ordered)) - 1
-        stack, seen = [_Node(0, 0, _State())], set[tuple[int, _State]]()
-        furthest, steps = stack[0], 0
+        stack = [_Node(0, 0, _State())]
+        seen = set[tuple[int, _State]]()
+        furthest = stack[0]
+        steps = 0
         while stack:
             node = stack.pop()
             if node.done == everything:
@@ -151,7 +153,8 @@ class _Search:
         return (each for each in range(node.first, len(self.ordered)) if not node.done >> each & 1)
 
     def _moved(self, node: _Node, position: int, state: _State) -> _Node:
-        done, first = node.done | 1 << position, node.first
+        done = node.done | 1 << position
+        first = node.first
         while done >> first & 1:
             first += 1
         return _Node(done, first, state)

@@ -167,7 +167,8 @@ class DatabaseFull(DatabaseFault):
 
     @override
     async def hurt(self, database: Database, cluster: Cluster) -> None:
-        disk, owner = database.small_disk(), account_for_server()
+        disk = database.small_disk()
+        owner = account_for_server()
         disk.mount()
         place = disk.path / SPACE
         place.mkdir(mode=0o700)

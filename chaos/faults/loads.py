@@ -139,7 +139,8 @@ class EmptyLists(Load):
 
     @override
     async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
-        stubs, labels = Stubs(channel), {"absent": "label"}
+        stubs = Stubs(channel)
+        labels = {"absent": "label"}
         lists: list[tuple[Any, Any]] = [
             (stubs.resource.ListResources, resource_pb2.ListResourcesRequest(labels=labels)),
             (stubs.resource.ListResources, resource_pb2.ListResourcesRequest(name_prefix="absent/")),
@@ -191,7 +192,8 @@ class SilentConnections(Load):
 
     def __init__(self, each_port: int, *, spread_s: float = 1.0) -> None:
         super().__init__(f"{each_port} silent connections to each port of the leader", each_port * len(self.PORTS))
-        self._each_port, self._spread_s = each_port, spread_s
+        self._each_port = each_port
+        self._spread_s = spread_s
         self._opened = Counter(dict.fromkeys(self.PORTS, 0))
         self._closed = 0
 
@@ -206,7 +208,9 @@ class SilentConnections(Load):
 
     @override
     async def _call(self, channel: grpc.aio.Channel, number: int) -> None:
-        loop, node, kind = asyncio.get_running_loop(), self._nodes[0], self.PORTS[number % len(self.PORTS)]
+        loop = asyncio.get_running_loop()
+        node = self._nodes[0]
+        kind = self.PORTS[number % len(self.PORTS)]
         address = split_address(getattr(node.places, kind))
         await asyncio.sleep(self._spread_s * number / self._callers)
         while node.alive:  # afterwards the port may be somebody else's

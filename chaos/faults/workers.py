@@ -56,7 +56,8 @@ class HitWorkers(Fault):
         await asyncio.gather(*map(self._hit, self._victims))
 
     async def _hit(self, victim: Victim) -> None:
-        worker, is_idle = victim.worker, self._step is Step.IDLE
+        worker = victim.worker
+        is_idle = self._step is Step.IDLE
         worker.orders.give(self._step if is_idle else f"{self._step} {victim.path}")
         if not is_idle:
             await victim.release()

@@ -73,7 +73,8 @@ def clock_probe_skips_commit_queue(patch: Patch) -> None:
 @mutant(guard="timers: nothing ends before its deadline", breaks="I7", catcher=in_cluster(names="I7"))
 def leases_end_before_their_deadline(patch: Patch) -> None:
     """Leases and sessions are swept 40 ms early."""
-    deadline_of, schedule_all = State.deadline_of, Timers.schedule_all
+    deadline_of = State.deadline_of
+    schedule_all = Timers.schedule_all
 
     def early(kind: TimerKind) -> int:
         return 40 if kind in (TimerKind.LEASE, TimerKind.SESSION) else 0

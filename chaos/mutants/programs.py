@@ -18,11 +18,9 @@ from garbagetruck.cluster.cleanup import store_watch
 from garbagetruck.cluster.machine import brakes, cleanups, comebacks, keeps, lockouts, overdue, queries, resources
 from garbagetruck.cluster.machine.standings import Ownership, ownership
 
-DELETED_IN_USE, DELETED_THOUGH_KEPT, LEFT = (
-    "I15: .* under a running block|I1: .* while lease",
-    "I14: .* then deleted",
-    "I4: .* gone",
-)
+DELETED_IN_USE = "I15: .* under a running block|I1: .* while lease"
+DELETED_THOUGH_KEPT = "I14: .* then deleted"
+LEFT = "I4: .* gone"
 
 
 @mutant(

@@ -17,7 +17,9 @@ def let_proposals_stray(patch: Patcher) -> list[bytes]:
     """Plant the bug in all simulated nodes. The returned list collects the payloads that strayed."""
     dropped: list[bytes] = []
     strayed: list[bytes] = []
-    run, take, between = Simulation.run, Exchange._take, Exchange.between
+    run = Simulation.run
+    take = Exchange._take
+    between = Exchange.between
 
     def run_afresh(self: Simulation) -> object:
         dropped.clear()

@@ -31,7 +31,8 @@ def simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
     `passing` are seeds that the caller already checks under all faults. They are not run a second time.
     """
     catcher = mutant.catcher
-    world, otherwise = WORLDS[catcher.world], ""
+    world = WORLDS[catcher.world]
+    otherwise = ""
     for seed in range(1, catcher.seeds + 1):
         with mutant.planted():
             violations = world(seed, catcher.faults).violations

@@ -27,7 +27,8 @@ class Access:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.grants = folder / "grants.toml"
-        self.admin_token, self.service_token = new_token(), new_token()
+        self.admin_token = new_token()
+        self.service_token = new_token()
 
     def prepare(self) -> None:
         self._authority = issuing.ensure_authority(self.folder, issuing.API_AUTHORITY, "chaos", dt.datetime.now(dt.UTC))

@@ -15,9 +15,13 @@ def make_cgroup(limit_bytes: int) -> Path:
     lines = Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines()
     own = {controller: path.lstrip("/") for _, controller, path in (line.split(":", 2) for line in lines)}
     if "memory" in own:
-        parent, limit, swap = ROOT / "memory" / own["memory"], "memory.limit_in_bytes", "memory.swappiness"
+        parent = ROOT / "memory" / own["memory"]
+        limit = "memory.limit_in_bytes"
+        swap = "memory.swappiness"
     else:
-        parent, limit, swap = ROOT / own.get("", ""), "memory.max", "memory.swap.max"
+        parent = ROOT / own.get("", "")
+        limit = "memory.max"
+        swap = "memory.swap.max"
         if "memory" not in (parent / "cgroup.subtree_control").read_text(encoding="utf-8").split():
             raise OSError(f"{parent} does not give its children the memory controller")
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-chaos-", dir=parent))

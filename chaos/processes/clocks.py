@@ -17,7 +17,8 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS, Clocks
 
-WALL, RATE = "wall", "rate"
+WALL = "wall"
+RATE = "rate"
 FOLLOWED = "followed"
 """The first effect, recorded when the order has been read."""
 PPM = 1_000_000
@@ -70,7 +71,8 @@ class UnreliableClocks:
         Import gRPC before. It computes a call's remaining time from both the system's wall clock and Python's, and a
         real jump moves both.
         """
-        real, shifted = time, ModuleType(time.__name__)
+        real = time
+        shifted = ModuleType(time.__name__)
         vars(shifted).update(vars(real), time_ns=self._wall_ns, time=lambda: self._wall_ns() / NS_PER_S)
         sys.modules[real.__name__] = shifted
         for name, module in sys.modules.copy().items():
@@ -114,4 +116,5 @@ class UnreliableClocks:
         if off_ppm != self._off_ppm:
             self._monotonic.turn(off_ppm)
             self._boottime.turn(off_ppm)
-        self._off_ppm, self._off_ns = off_ppm, off_ns
+        self._off_ppm = off_ppm
+        self._off_ns = off_ns

@@ -165,7 +165,8 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
         self.apis: dict[str, Stubs] = {}
         """The API stubs of the members."""
-        self._size, self._spare = nodes, spare
+        self._size = nodes
+        self._spare = spare
         self._feature_level = feature_level
         self._settings = settings
         self._channels: list[grpc.aio.Channel] = []

@@ -15,7 +15,11 @@ from typing_extensions import override
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.raft.disk import DiskFile, RealDisk
 
-FULL, READ_ONLY, SYNC_FAILS, HUNG, SLOW = "full", "read-only", "sync-fails", "hung", "slow"
+FULL = "full"
+READ_ONLY = "read-only"
+SYNC_FAILS = "sync-fails"
+HUNG = "hung"
+SLOW = "slow"
 SYNC_ERRORS = {READ_ONLY: errno.EROFS, SYNC_FAILS: errno.EIO}
 
 

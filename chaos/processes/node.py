@@ -20,7 +20,8 @@ def main() -> int:
     """Run the node, and return the exit code."""
     # SIGKILL, because a stopped node would not react to SIGTERM.
     end_with_parent(signal.SIGKILL)
-    disk, clocks = UnreliableDisk(Path(sys.argv.pop(1))), UnreliableClocks(Orders(Path(sys.argv.pop(1))))
+    disk = UnreliableDisk(Path(sys.argv.pop(1)))
+    clocks = UnreliableClocks(Orders(Path(sys.argv.pop(1))))
     threads = UnreliableThreads(Orders(Path(sys.argv.pop(1))))
     sys.path.append(sys.argv.pop(1))
     clocks.install()

@@ -69,7 +69,8 @@ async def _asked(
     cluster: Cluster, method: Callable[[Any], Any], request: Any, *, done: grpc.StatusCode | None = None
 ) -> Any:
     """Try the members in turn. `done` identifies an answer that shows that an earlier attempt succeeded."""
-    unsure, apis = False, 0
+    unsure = False
+    apis = 0
     async with in_time(f"{type(request).__name__} was not granted", GRANTED_S_MAX):
         while True:
             stubs = list(cluster.apis.values())

@@ -8,7 +8,8 @@ from typing import Any
 
 import psutil
 
-STOPPED, ENDED = psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE
+STOPPED = psutil.STATUS_STOPPED
+ENDED = psutil.STATUS_ZOMBIE
 
 
 def read(pid: int, *names: str) -> dict[str, Any]:

@@ -74,7 +74,8 @@ class Wire:
     def unblock(self) -> None:
         """Let everything pass that was held, in its order; then whatever else had to wait."""
         for conditions in self.conditions.values():
-            conditions.blocked, conditions.packet_bytes_max = False, None
+            conditions.blocked = False
+            conditions.packet_bytes_max = None
         for pair in list(self.pairs):
             pair.let_go()
 

@@ -12,7 +12,8 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.cluster.node.world import Clocks
 
-MAIN_LOOP, RAFT_THREAD = "main-loop", "raft-thread"
+MAIN_LOOP = "main-loop"
+RAFT_THREAD = "raft-thread"
 RAFT_THREAD_PREFIX = "raft-"
 """The composition root names Raft threads with this prefix."""
 HELD = "held"
@@ -40,7 +41,8 @@ class UnreliableThreads:
         return replace(clocks, monotonic_ns=monotonic_ns)
 
     def _follow(self) -> None:
-        name, now_ns = _name_here(), time.monotonic_ns()
+        name = _name_here()
+        now_ns = time.monotonic_ns()
         if not name or now_ns - self._looked_ns[name] < LOOK_NS:
             return
         self._looked_ns[name] = now_ns

@@ -78,7 +78,9 @@ class Trap(aio.UnaryUnaryClientInterceptor):
 
 def _install(orders: str) -> Trap:
     end_with_parent(signal.SIGKILL)
-    trap, proxies, connect = Trap(Orders(Path(orders))), json.loads(os.environ[PROXIES]), aio.insecure_channel
+    trap = Trap(Orders(Path(orders)))
+    proxies = json.loads(os.environ[PROXIES])
+    connect = aio.insecure_channel
 
     def through_proxy(address: str, options: Any) -> aio.Channel:
         return connect(proxies[address], options, interceptors=[trap])
@@ -104,7 +106,8 @@ def run_function(orders: str, handler: str, root: str) -> None:
 
 def run_on_host(main: Callable[[], None], orders: str, handler: str, root: str) -> None:
     """Run `garbagetruck worker HANDLER --root ROOT`. The file handler's first effect is a rename."""
-    trap, rename = _install(orders), vars(removal)["rename_no_replace"]
+    trap = _install(orders)
+    rename = vars(removal)["rename_no_replace"]
 
     def trapped(directory: int, old: bytes, new: bytes) -> None:
         trap.reach(Step.DELETING, os.fsdecode(old))

@@ -30,7 +30,8 @@ class WorkerProcess:
 
     def __init__(self, cluster: Cluster, place: Path) -> None:
         self.name = place.name
-        self._orders_path, self._log = place.with_suffix(".orders"), place.with_suffix(".log")
+        self._orders_path = place.with_suffix(".orders")
+        self._log = place.with_suffix(".log")
         self.orders = Orders(self._orders_path)
         self._endpoints = cluster.endpoints
         self.wires = [Wire(split_address(address)) for address in self._endpoints]

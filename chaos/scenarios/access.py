@@ -62,7 +62,8 @@ async def _lock_out(stage: Stage, fault: Fault, holders: Sequence["_Holder"]) ->
         await _check_files(stage, holders)
         stage.check(f"renewals fail with {DENIED}", holds=all(each.denials for each in holders))
         request = event_pb2.ListEventsRequest(namespace=NAMESPACE, types=[event_pb2.EVENT_TYPE_HOLDER_REFUSED])
-        stubs, unrecorded = stage.cluster.apis[await stage.leader()], {each.caller.name for each in long}
+        stubs = stage.cluster.apis[await stage.leader()]
+        unrecorded = {each.caller.name for each in long}
         while unrecorded:
             page = await stubs.event.ListEvents(request, timeout=PROGRESS_S_MAX)
             unrecorded -= {each.holder for each in page.events}
@@ -120,7 +121,8 @@ class _Holder:
     """It did so while the lease lasted."""
 
     async def acquire(self, stage: Stage, *, in_session: bool = False) -> Attempt:
-        caller, session_id = self.caller, ""
+        caller = self.caller
+        session_id = ""
         self.file.touch()
         if in_session:
             session_id = (await caller.open_session(caller.fresh_request_id(), ttl_ms=self.ttl_ms)).session_id
@@ -159,7 +161,8 @@ def _holder(stage: Stage, name: str, nodes: dict[str, Stubs], ttl_ms: int) -> _H
 async def _holding(stage: Stage, name: str, nodes: dict[str, Stubs]) -> AsyncIterator[Sequence[_Holder]]:
     """Keep a lease and a session for each TTL. The brakes are off, so that they save nothing."""
     await set_up_namespace(stage.cluster, NAMESPACE)
-    holders, tasks = [], []
+    holders = []
+    tasks = []
     async with asyncio.TaskGroup() as group:
         for ttl_ms in reversed(TTLS_MS):
             for kind in ("lease", "session"):

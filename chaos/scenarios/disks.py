@@ -28,12 +28,14 @@ async def stalled_disks(stage: Stage) -> None:
     """Every fsync of every node takes 1.5 s longer, three election timeouts: work is slow, and the leader stays."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
-        leader, term = await stage.leader(), await stage.term()
+        leader = await stage.leader()
+        term = await stage.term()
         async with contextlib.AsyncExitStack() as disks:
             for node_id in stage.cluster.ids:
                 await disks.enter_async_context(stage.under(DiskFault(node_id, STALLED_SYNC), recovers=False))
             await asyncio.sleep(stage.plan.outage_s)  # a call takes up to two syncs, longer than its caller waits
-        leader_now, term_now = await stage.leader(), await stage.term()
+        leader_now = await stage.leader()
+        term_now = await stage.term()
         stage.check_timing(
             f"{leader} led in term {term}, and {leader_now} does in {term_now}",
             holds=(leader, term) == (leader_now, term_now),

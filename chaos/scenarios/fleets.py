@@ -89,7 +89,8 @@ class _Service:
             if not held:
                 held = await self._acquire()
             elif (renewal := await renew(held, ttl_ms=self.ttl_ms)).outcome is Outcome.REFUSED:
-                held, self.holds = "", False
+                held = ""
+                self.holds = False
             else:
                 self.holds |= renewal.ok
             await asyncio.sleep(BEAT_S if held else AGAIN_S)
@@ -163,7 +164,8 @@ class _Fleet:
 async def _fleet(stage: Stage) -> AsyncIterator[_Fleet]:
     """Run the services, which reach the nodes through the fleet's own proxies."""
     async with AsyncExitStack() as stack:
-        wires, nodes = [], {}
+        wires = []
+        nodes = {}
         for node_id in stage.cluster.apis:
             wire = Wire(split_address(stage.cluster.nodes[node_id].api))
             await wire.open("127.0.0.1", 0)

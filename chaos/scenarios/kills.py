@@ -34,7 +34,8 @@ async def kill_leader(stage: Stage) -> None:
     """The leader is killed repeatedly under load: another node leads, and nothing acknowledged is lost."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
-        killed, term = await stage.leader(), await stage.term()
+        killed = await stage.leader()
+        term = await stage.term()
         async with stage.under(Kill([killed])):
             await stage.progress()
         stage.check(f"a later term than {term} began", holds=await stage.term() > term)
@@ -45,7 +46,8 @@ async def kill_follower(stage: Stage) -> None:
     """Kill -9 of a follower, and its return: the leader stays, and the term with it."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
-        leader, term = await stage.leader(), await stage.term()
+        leader = await stage.leader()
+        term = await stage.term()
         async with stage.under(Kill([await stage.follower()])):
             await stage.load(DOWN_S)
         await stage.load(LOAD_S)

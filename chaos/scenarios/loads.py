@@ -132,7 +132,8 @@ class LoadTest:
     @asynccontextmanager
     async def measured(self, load: Load) -> AsyncIterator[None]:
         """Run the body under a load, which lasts for the plan's duration, until its effect, and for a TTL."""
-        stage, loop = self.stage, asyncio.get_running_loop()
+        stage = self.stage
+        loop = asyncio.get_running_loop()
         term = await stage.term()
         await self.process.heartbeats(reset=True)
         async with stage.under(load):
@@ -163,7 +164,8 @@ class LoadTest:
 
     async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
         """Fill capped nodes, restart one at a time, and release the leases."""
-        stage, cluster = self.stage, self.stage.cluster
+        stage = self.stage
+        cluster = self.stage.cluster
         cluster.expected_warnings.append("memory")
         await self.run(fill)
         await self.process.heartbeats(reset=True)
@@ -182,7 +184,8 @@ class LoadTest:
     async def _check_sessions(self) -> sessions.Heartbeats:
         """Call it a TTL after a fault began. Each session is renewed or lost by then."""
         seen = await self.process.heartbeats()
-        lost, self._lost = seen.sessions_lost - self._lost, seen.sessions_lost
+        lost = seen.sessions_lost - self._lost
+        self._lost = seen.sessions_lost
         self.stage.check_timing(
             f"no session is lost; lost: {lost}", holds=not lost, stalled_ms=seen.sessions_stalled_ms
         )

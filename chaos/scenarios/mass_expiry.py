@@ -24,7 +24,8 @@ LONG_MS = 3_600_000
 SHORT_MS_MIN = 10_000
 RENEWING_SHARE = 0.5
 """The time for renewing all leases, as a share of the time for acquiring them. A later renewal ends later."""
-CALL_S, TAKE_S = 20.0, 120.0
+CALL_S = 20.0
+TAKE_S = 120.0
 TRIES_MAX = 20
 AGAIN_S = 0.1
 LOOK_S = 0.02
@@ -40,7 +41,8 @@ AnswerT = TypeVar("AnswerT")
 @scenario("mass-expiry-leader-dies", covers=(20,), size=LEASES)
 async def mass_expiry_leader_dies(stage: Stage) -> None:
     """100,000 leases (--size) end at one moment while the leader is killed: none ends early, and all end."""
-    mass, size = _Mass(stage), stage.plan.size
+    mass = _Mass(stage)
+    size = stage.plan.size
     await mass.take()
     end_s = await mass.renew_to_one_moment()
     leases = await mass.left()

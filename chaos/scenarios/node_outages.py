@@ -44,7 +44,8 @@ async def minority_leader(stage: Stage) -> None:
     """The leader is cut off from its peers, not from clients: it acknowledges, ends and deletes nothing."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
-        leader, term = await stage.leader(), await stage.term()
+        leader = await stage.leader()
+        term = await stage.term()
         async with stage.under(isolated(leader)):
             await stage.load(stage.plan.outage_s)
         stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
@@ -52,12 +53,14 @@ async def minority_leader(stage: Stage) -> None:
 
 async def _away_and_back(stage: Stage, fault: Fault) -> None:
     """Take a follower away, and compare the leader before and after its return."""
-    leader, term = await stage.leader(), await stage.term()
+    leader = await stage.leader()
+    term = await stage.term()
     async with stage.under(fault):
         await stage.load(stage.plan.outage_s)
         leader_then = await stage.leader()
     await stage.load(2 * LOAD_S)
-    leader_now, term_now = await stage.leader(), await stage.term()
+    leader_now = await stage.leader()
+    term_now = await stage.term()
     stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
     stage.check_timing(
         f"{leader_then} led before its return, and {leader_now} does after it", holds=leader_now == leader_then

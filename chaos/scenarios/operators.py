@@ -6,7 +6,8 @@ from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import RECOVERY_S_MAX, Stage
 
 LOAD_S = 1.5
-OLDER, NEWER = 1, 2
+OLDER = 1
+NEWER = 2
 
 
 @scenario("member-replaced", covers=(17,), times=1, spare=1)
@@ -49,7 +50,8 @@ async def leader_transfer(stage: Stage) -> None:
         target = await stage.follower()
         async with stage.under(Transfer(target)):
             await stage.progress()
-        leader_now, term_now = await stage.leader(), await stage.term()
+        leader_now = await stage.leader()
+        term_now = await stage.term()
         stage.check_timing(f"{leader_now} leads, and {target} should", holds=leader_now == target)
         stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
 

@@ -26,7 +26,8 @@ async def drain_leader(stage: Stage) -> None:
     """The leader is drained, again and again: it hands over, and the term changes by one."""
     for _ in range(stage.plan.times):
         await stage.load(LOAD_S)
-        leader, term = await stage.leader(), await stage.term()
+        leader = await stage.leader()
+        term = await stage.term()
         async with stage.under(Drain(leader)):
             await stage.progress()
         term_now = await stage.term()

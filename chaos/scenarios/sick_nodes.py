@@ -15,7 +15,9 @@ from garbagetruck.chaos.scenarios.scenario import Scenario, scenario
 from garbagetruck.chaos.stage import POLL_S, Stage
 from garbagetruck.cluster.node.lifecycle import EXIT_DISK
 
-LOAD_S, NAMED_S_MAX, MTU_BYTES = 1.5, 10.0, 1_500
+LOAD_S = 1.5
+NAMED_S_MAX = 10.0
+MTU_BYTES = 1_500
 SETTINGS = {"raft": {"free_bytes_alarm": 1, "snapshot_entries": 200}}
 """A full disk raises its alarm, and ends the node at its next snapshot."""
 Sickness = Callable[[str, str], Fault]
@@ -38,7 +40,8 @@ def _row(name: str, summary: str, danger: int, *sicknesses: Sickness, exits: boo
     async def play(stage: Stage) -> None:
         for _, sickness, who in product(range(stage.plan.times), sicknesses, (stage.follower, stage.leader)):
             await stage.load(LOAD_S)
-            sick, leader = await who(), await stage.leader()
+            sick = await who()
+            leader = await stage.leader()
             peer, *_, witness = sorted({*stage.cluster.ids} - {sick}, key=lambda each: (each == leader, each))
             async with stage.under(fault := sickness(sick, peer)):
                 await _judge(stage, sick, witness, exits=exits, must_answer=not (exits or isinstance(fault, Starve)))
@@ -48,8 +51,13 @@ def _row(name: str, summary: str, danger: int, *sicknesses: Sickness, exits: boo
 
 
 async def _judge(stage: Stage, sick: str, witness: str, *, exits: bool, must_answer: bool) -> None:
-    cluster, node, now_s = stage.cluster, stage.cluster.nodes[sick], asyncio.get_running_loop().time
-    began_s, told, was_safe, alerts = now_s(), "", False, False
+    cluster = stage.cluster
+    node = stage.cluster.nodes[sick]
+    now_s = asyncio.get_running_loop().time
+    began_s = now_s()
+    told = ""
+    was_safe = False
+    alerts = False
     while not told and now_s() - began_s < NAMED_S_MAX:
         if status := await cluster.status(witness):
             told = next((each for each in status.warnings if sick in each), "")

@@ -16,7 +16,8 @@ async def stalled_leader(stage: Stage) -> None:
     for _ in range(stage.plan.times):
         for thread in (MAIN_LOOP, RAFT_THREAD):
             await stage.load(LOAD_S)
-            stalled, term = await stage.leader(), await stage.term()
+            stalled = await stage.leader()
+            term = await stage.term()
             async with stage.under(Stall(stalled, thread)):
                 await stage.load(stage.plan.outage_s)
             stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
@@ -28,7 +29,8 @@ async def stalled_follower(stage: Stage) -> None:
     for _ in range(stage.plan.times):
         for thread in (MAIN_LOOP, RAFT_THREAD):
             await stage.load(LOAD_S)
-            leader, term = await stage.leader(), await stage.term()
+            leader = await stage.leader()
+            term = await stage.term()
             async with stage.under(Stall(await stage.follower(), thread)):
                 await stage.load(stage.plan.outage_s)
             await stage.load(LOAD_S)

@@ -66,7 +66,9 @@ class Site:
     worker: WorkerProcess
 
     def __init__(self, stage: Stage, program: str, mishap: Mishap, stack: AsyncExitStack) -> None:
-        self._cluster, self._program, self._stack = stage.cluster, program, stack
+        self._cluster = stage.cluster
+        self._program = program
+        self._stack = stack
         self.mishap = mishap
         self.root = stage.cluster.folder / "workers" / mishap
         self.objects = ObjectFolder(self.root, self.root.parent, stage.context.history, stage.context.now_ns)
@@ -119,7 +121,8 @@ class Probe:
         return any(each.key == self.key for each in self.caller.context.history.of(Cleaned))
 
     async def _acquire(self) -> Attempt:
-        request_id, cleanup = self.caller.fresh_request_id(), self.site.cleanup_of(self.key)
+        request_id = self.caller.fresh_request_id()
+        cleanup = self.site.cleanup_of(self.key)
         while True:
             answer = await self.caller.acquire(self.key, request_id, ttl_ms=LONG_TTL_MS, cleanup=cleanup)
             if answer.outcome in {Outcome.OK, Outcome.REFUSED}:

@@ -14,7 +14,9 @@ from pathlib import Path
 from garbagetruck.chaos.simulator.result import RunOutcome
 from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
 
-EXIT_PASSED, EXIT_VIOLATED, EXIT_UNDECIDED = 0, 1, 3
+EXIT_PASSED = 0
+EXIT_VIOLATED = 1
+EXIT_UNDECIDED = 3
 
 
 def main(arguments: list[str] | None = None) -> int:

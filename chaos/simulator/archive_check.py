@@ -59,14 +59,17 @@ class ArchiveCheck:
         if source.last_index != furthest:
             self.fail(f"I2: a restore gets to {source.last_index}, and the storage reaches {furthest}")
         state, succession = self._make(source)
-        known, found = self.digest_behind(source.last_index), Queries(state).digest()
+        known = self.digest_behind(source.last_index)
+        found = Queries(state).digest()
         if known is not None and known != found:
             self.fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
         RestoreCheck(state, succession, self.fail).judge()
 
     def began_again(self, incarnation: int, index: int) -> None:
         """The cluster was restored, and its log goes on after `index`."""
-        self._incarnation, self._compared, self.archived_index = incarnation, index, 0
+        self._incarnation = incarnation
+        self._compared = index
+        self.archived_index = 0
         self.history.began_again(incarnation)
 
     def has_all_up_to(self, index: int) -> bool:

@@ -30,13 +30,20 @@ class Ending:
         members: MemberOperator,
         check: LogCheck,
     ) -> None:
-        self._world, self._oracle, self._store = application.world, application.oracle, application.stores.own
-        self._hosts, self._operator, self._members, self._check = hosts, operator, members, check
+        self._world = application.world
+        self._oracle = application.oracle
+        self._store = application.stores.own
+        self._hosts = hosts
+        self._operator = operator
+        self._members = members
+        self._check = check
         self._applied: list[int] = []
         """The highest applied index at each second."""
 
     def settle(self, are_episodes_over: Callable[[], bool], programs: Collection[Program]) -> None:
-        world, operator, left_over = self._world, self._operator, self._oracle.left_over
+        world = self._world
+        operator = self._operator
+        left_over = self._oracle.left_over
         if not self.wait(are_episodes_over):
             world.fail("I4: the operator cannot finish, long after the last fault")
         if not self.wait(lambda: all(each.is_idle for each in programs)):
@@ -66,7 +73,8 @@ class Ending:
         return False
 
     def _has_caught_up(self) -> bool:
-        applied, archive = self._applied_by_node(), self._check.archive
+        applied = self._applied_by_node()
+        archive = self._check.archive
         if len(applied) < len(self._hosts) or self._members.is_busy or len(self._applied) <= ARCHIVE_LAG_S:
             return False
         is_archived = archive is None or archive.has_all_up_to(self._applied[-1 - ARCHIVE_LAG_S])

@@ -55,7 +55,8 @@ class ClusterFaults(Faults):
         node = node_of(host)
         if node is None or node.main.stalled:
             return
-        epoch, since_ns = node.leadership.epoch, self._world.now_ns
+        epoch = node.leadership.epoch
+        since_ns = self._world.now_ns
         node.main.stall(stalled=True)
 
         def go_on() -> None:
@@ -98,7 +99,8 @@ class ClusterFaults(Faults):
         del host, last_ms
         if self._world.now_ns < self._rests_until_ns:
             return
-        count, last_ms = len(self._hosts), self._random.choice(OUTAGE_MS)
+        count = len(self._hosts)
+        last_ms = self._random.choice(OUTAGE_MS)
         self._rests_until_ns = self._world.now_ns + (last_ms + OUTAGE_MS[0]) * NS_PER_MS
         stop = self._random.choice((Host.kill, Host.pull_plug, Host.pause))
         for each in self._random.sample(self._hosts, self._random.randint(count // 2 + 1, count)):

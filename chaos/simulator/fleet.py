@@ -18,10 +18,12 @@ from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.client import Cleanup, GarbageTruckError, Lease, Truck
 
 MEMBERS = ("f1", "f2", "f3", "f4", "f5", "f6")
-TTL_S, HEARD_S = 3.0, 1.1
+TTL_S = 3.0
+HEARD_S = 1.1
 GRACE_S = 2.5
 """Longer than the time between the first and the last expiry of their leases."""
-BEGINS_S, CUT_S = (1.5, 4.0), (7.0, 10.0)
+BEGINS_S = (1.5, 4.0)
+CUT_S = (7.0, 10.0)
 LATEST_S = 10
 """If they have not all had a recent heartbeat by then, they are not cut off."""
 LOOK_S = 0.1
@@ -34,8 +36,11 @@ class Fleet:
     """`namespaces` has that of each member. `promised` counts the objects that the brakes had to save."""
 
     def __init__(self, application: Application, transport: Transport) -> None:
-        self._application, self._world, self._oracle = application, application.world, application.leases
-        self._transport, self._apart = transport, transport.network.apart
+        self._application = application
+        self._world = application.world
+        self._oracle = application.leases
+        self._transport = transport
+        self._apart = transport.network.apart
         self._chance = self._world.random("fleet")
         names = self._chance.choice((("fleet",), ("fleet-1", "fleet-2", "fleet-3")))
         self.namespaces = {name: names[position % len(names)] for position, name in enumerate(MEMBERS)}
@@ -62,7 +67,8 @@ class Fleet:
 
     async def _hold(self, truck: Truck, name: str) -> None:
         """Hold one object until the session is lost, or the programs quit."""
-        key, store = f"fleet/{name}", self._application.stores.own
+        key = f"fleet/{name}"
+        store = self._application.stores.own
         async with (
             truck.session(holder=name, ttl=TTL_S, resume=name in self._resuming) as session,
             session.lease(key, cleanup=Cleanup(STORE, path=key)) as lease,

@@ -35,8 +35,12 @@ class LogCheck:
         application: ApplicationOracle,
         workers: WorkerOracle | None,
     ) -> None:
-        self.cluster, self.storage, self._world = cluster, storage, cluster.world
-        self._leases, self._application, self._workers = leases, application, workers
+        self.cluster = cluster
+        self.storage = storage
+        self._world = cluster.world
+        self._leases = leases
+        self._application = application
+        self._workers = workers
         self._chance = self._world.random("looks")
         self._stamped_at: dict[bytes, int] = {}
         self._applied_at: dict[int, int] = {}
@@ -64,7 +68,8 @@ class LogCheck:
 
     def began_again(self, state: State, index: int) -> None:
         """The cluster is restored to this state, which is that after the entry `index`."""
-        cluster, now_ns = self.cluster, self._world.now_ns
+        cluster = self.cluster
+        now_ns = self._world.now_ns
         lost_tokens = range(state.next_token(), cluster.incarnation << TOKEN_COUNTER_BITS)
         lost_from_ns = min((at_ns for each, at_ns in self._applied_at.items() if each > index), default=now_ns)
         self._application.restored(lost_from_ns, lost_tokens)
@@ -77,7 +82,8 @@ class LogCheck:
         self._heard_index, self._heard_event = index + 1, state.event_index
 
     def applied(self, node: SimulatedNode, applied: Applied) -> None:
-        machine, index = node.machine, node.applier.applied_index
+        machine = node.machine
+        index = node.applier.applied_index
         self._leases.applied(node.name, index, digest := machine.digest())
         if index <= self._heard_index:
             return

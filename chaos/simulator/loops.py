@@ -59,7 +59,8 @@ class Callback:
         self.context = copy_context() if context is None else context
 
     def cancel(self) -> None:
-        self.function, self.arguments = None, ()
+        self.function = None
+        self.arguments = ()
 
     def cancelled(self) -> bool:
         return self.function is None
@@ -133,7 +134,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def turn(self, timers_due: bool) -> float:
         """Run what is ready and what is due, once. Return the time of the next timer, or infinity."""
-        timers, batch = self._timers, self.ready
+        timers = self._timers
+        batch = self.ready
         self.ready = []
         if timers_due:
             end_s = self._monotonic_s() + RESOLUTION_S

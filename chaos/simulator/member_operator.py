@@ -24,7 +24,9 @@ class MemberOperator(Operator):
 
     def stop(self) -> None:
         """All disks are lost: drop the changes that are running, and begin no more."""
-        self._tasks, self._suspects, self._until_ns = [], [], 0
+        self._tasks = []
+        self._suspects = []
+        self._until_ns = 0
 
     def add_again(self, host: Host) -> None:
         """Let a machine join a restored cluster."""
@@ -36,7 +38,9 @@ class MemberOperator(Operator):
         running.main.loop.start(self._submit(running, task))
 
     async def _submit(self, node: SimulatedNode, task: MemberChange) -> None:
-        host, now_ms, request_id = task.host, node.gateway.entered_ms(), f"{ACTOR}-{task.number}"
+        host = task.host
+        now_ms = node.gateway.entered_ms()
+        request_id = f"{ACTOR}-{task.number}"
         operation: ClientOperation
         if task.wanted:
             operation = AddMember(now_ms, request_id, ACTOR, new_member(host.name, host.disk_id))

@@ -112,7 +112,8 @@ class SimulatedNode(RaftNode):
             joined=host.founders is None,
         )
         self.parts = Node(self._context.settings.of(host.name, host.told), identity, self._world(), TUNING)
-        core, self.gateway = self.parts.core, self.parts.gateway
+        core = self.parts.core
+        self.gateway = self.parts.gateway
         self.machine, self.applier, self.leadership = core.machine, core.applier, core.leadership
         self.applier.listen(_ApplyTap(self))
         self.leadership.open_with(self._first_bounds)
@@ -120,7 +121,9 @@ class SimulatedNode(RaftNode):
         return core.log
 
     def _world(self) -> World:
-        host, cluster, context = self._host, self._cluster, self._context
+        host = self._host
+        cluster = self._cluster
+        context = self._context
         storage = None
         if context.storage is not None:
             chance = self._stream("archive")

@@ -9,14 +9,22 @@ from garbagetruck.chaos.simulator.programs.faults import CANCEL, OF_A_PROGRAM
 from garbagetruck.chaos.simulator.programs.jobs import JOBS, USUAL
 from garbagetruck.chaos.simulator.world import World
 
-ONE, THREE, FIVE = ("n1",), ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
+ONE = ("n1",)
+THREE = ("n1", "n2", "n3")
+FIVE = ("n1", "n2", "n3", "n4", "n5")
 SIZES = (ONE, ONE, THREE, THREE, THREE, THREE, THREE, FIVE)
 
-MEMBERS, CORRUPT, STORAGE, FLEET, WORKERS = "members", "corrupt", "storage", "fleet", "workers"
+MEMBERS = "members"
+CORRUPT = "corrupt"
+STORAGE = "storage"
+FLEET = "fleet"
+WORKERS = "workers"
 OUTAGE = "store_outage"
 SHARES = {MEMBERS: 0.2, CORRUPT: 0.15, STORAGE: 0.6, FLEET: 0.3, WORKERS: 0.25, OUTAGE: 0.2}
 """The share of the runs without named kinds that have each part."""
-LANE_SHARE, LONG_GRACE_SHARE, WAITS_SHARE = 0.5, 0.4, 0.75
+LANE_SHARE = 0.5
+LONG_GRACE_SHARE = 0.4
+WAITS_SHARE = 0.75
 
 FAULTS = (*OF_THE_CLUSTER, *OF_A_PROGRAM, CANCEL, *EPISODES)
 ALIASES = {
@@ -48,7 +56,8 @@ def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
     """If `kinds` names no fault, or no job, the run may have any. Raises `ValueError` for unknown kinds."""
     if not {*kinds} <= {*KINDS}:
         raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join(sorted(KINDS))}")
-    named, chance = {each for kind in kinds for each in ALIASES.get(kind, (kind,))}, world.random("plan")
+    named = {each for kind in kinds for each in ALIASES.get(kind, (kind,))}
+    chance = world.random("plan")
     has_brakes = world.seed % 2 == 0
     drawn = {part for part, share in SHARES.items() if chance.happens(share) and (has_brakes or part != FLEET)}
     parts = named & {*SHARES} if named else drawn

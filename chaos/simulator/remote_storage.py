@@ -41,7 +41,8 @@ REMOTE_STORAGE = "depot"
 CALL_S_MAX = 1.0
 LATE, UNANSWERED = 0.05, 0.05
 """The shares of calls that take effect late, possibly after the caller gave up, and whose answer is lost."""
-DELAY_MS, LATE_MS = (0.2, 3.0), (500.0, 6_000.0)
+DELAY_MS = (0.2, 3.0)
+LATE_MS = (500.0, 6_000.0)
 
 ResultT = TypeVar("ResultT")
 
@@ -67,7 +68,9 @@ class StorageLink:
 
     async def go(self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         """Send one call to the storage. Raises StorageError."""
-        process, world, name = self._process, self._process.world, self._process.name
+        process = self._process
+        world = self._process.world
+        name = self._process.name
         answered: asyncio.Future[ResultT] = asyncio.get_running_loop().create_future()
 
         def arrive() -> None:

@@ -20,7 +20,8 @@ from garbagetruck.cluster.machine.state import State
 FOUNDER = MemberRecord(
     "n9", "127.0.0.1:1009", "127.0.0.1:2009", "127.0.0.1:9", "", "disk-n9", LEVEL_NEWEST, "127.0.0.1:3009"
 )
-STEP_MS, STEPS_MAX = 1_000, 20
+STEP_MS = 1_000
+STEPS_MAX = 20
 PAGE = 1_000
 
 

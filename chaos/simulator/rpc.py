@@ -28,7 +28,8 @@ class Witness:
 
     def sent(self, request: Any) -> Callable[[Any], None]:
         """A client sends a request now. Returns what takes the node's response, or its error."""
-        oracle, sent_ns = self._oracle, self._oracle.now_ns()
+        oracle = self._oracle
+        sent_ns = self._oracle.now_ns()
         request = deepcopy(request)  # the client rewrites a batch for its next attempt, while this one is in flight
         for request_id in _acquires(request):
             oracle.attempted(request_id)

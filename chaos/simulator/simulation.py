@@ -51,10 +51,12 @@ PROGRAMS = ("p1", "p2", "p3", "p4")
 QUIT_S = 22
 """Faults end at this time, and programs begin no more jobs."""
 BEHIND_BALANCER = 0.3
-GRACE_S, LONG_GRACE_S = 0.5, 7.0
+GRACE_S = 0.5
+LONG_GRACE_S = 7.0
 SILENCE_WAIT_S = 12.0
 """Longer than any one cut."""
-TICKET_TTLS_S, LASTING_S = (1.0, 8.0), 3_600.0
+TICKET_TTLS_S = (1.0, 8.0)
+LASTING_S = 3_600.0
 HAND_OFF_MS = (0.05, 4.0)
 KILL_AFTER_STEP_MS = (0, 5, 15, 50)
 """From before the step is reported to after the next one is claimed."""
@@ -67,8 +69,10 @@ class Simulation:
     def __init__(self, seed: int, kinds: Sequence[str], grants: Path) -> None:
         self._world = world = World(seed)
         self._plan = plan = draw_plan(world, kinds)
-        self._chance, self._network = world.random("setup"), Network(world)
-        self._store, self._interrupted_list = ObjectStore(world, self._removed), ""
+        self._chance = world.random("setup")
+        self._network = Network(world)
+        self._store = ObjectStore(world, self._removed)
+        self._interrupted_list = ""
         self.oracle = Oracle(now_ns=lambda: world.now_ns, fail=world.fail, foreign={*FOREIGN})
         self._application = application = self._make_application()
         self._settings = replace(
@@ -118,7 +122,9 @@ class Simulation:
                 world.close_all()
 
     def _start(self) -> None:
-        world, plan, quit_ms = self._world, self._plan, QUIT_S * 1_000
+        world = self._world
+        plan = self._plan
+        quit_ms = QUIT_S * 1_000
         for key in FOREIGN:
             self._store.write(key, 1)
         for host in self._hosts:
@@ -156,7 +162,8 @@ class Simulation:
     # -- The parts -----------------------------------------------------------------------------------------------------
 
     def _make_application(self) -> Application:
-        world, plan = self._world, self._plan
+        world = self._world
+        plan = self._plan
         return Application(
             world=world,
             stores=Stores(world, self._network, self._store),
@@ -173,7 +180,8 @@ class Simulation:
         )
 
     def _make_cluster(self) -> Cluster:
-        world, names = self._world, self._plan.nodes
+        world = self._world
+        names = self._plan.nodes
         cluster = Cluster(
             world=world,
             wires=SimulatedTcp(world, self._network),
@@ -188,7 +196,8 @@ class Simulation:
         return cluster
 
     def _make_context(self, storage: MemoryStorage | None) -> NodeEnvironment:
-        stores, by_workers = self._application.stores, self._application.by_workers
+        stores = self._application.stores
+        by_workers = self._application.by_workers
         return NodeEnvironment(
             network=self._network,
             storage=storage,
@@ -216,7 +225,9 @@ class Simulation:
                 self._world.after(self._chance.choice(KILL_AFTER_STEP_MS) * NS_PER_MS, self._faults.kill_leader_at_step)
 
     def _result(self) -> Result:
-        world, oracle, log = self._world, self._application.oracle, self._cluster.oracle
+        world = self._world
+        oracle = self._application.oracle
+        log = self._cluster.oracle
         bitten = self._application.bitten + self._faults.bitten
         counts = {
             "nodes": len(self._plan.nodes),

@@ -201,7 +201,8 @@ class Outage:
         self._world.after(last_ms * NS_PER_MS, lambda: self._end(last_ms))
 
     def _asked(self) -> None:
-        now_ns, applied = self._world.now_ns, self._log().applied_max
+        now_ns = self._world.now_ns
+        applied = self._log().applied_max
         if applied != self._seen[0]:
             self._seen = (applied, now_ns)
         self.tried += now_ns - self._seen[1] < COMMITS_WITHIN_NS

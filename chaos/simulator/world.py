@@ -90,7 +90,8 @@ class Process:
         """Run the loop once, unless it is stopped. Return whether it has more to run at once."""
         if self.paused or self.stalled or not self.alive:
             return False
-        timers_due, self._timers_due = self._timers_due, False
+        timers_due = self._timers_due
+        self._timers_due = False
         timer_s = self.loop.turn(timers_due)
         if timer_s < self._alarm_s:
             self._alarm_s = timer_s
@@ -117,7 +118,8 @@ class Process:
         """Resume the process. Input that arrived meanwhile is handled first, in order."""
         self.paused = False
         self._touched()
-        deferred, self._deferred = self._deferred, []
+        deferred = self._deferred
+        self._deferred = []
         for action in deferred:
             self.deliver(action)
 
@@ -188,8 +190,12 @@ class World:
 
     def _run_until(self, end_ns: int) -> None:
         """Due events come first, then a turn of a runnable loop, drawn by lot. With neither, time jumps ahead."""
-        events, runnable, failures, draw = self._events, self.runnable, self.failures, self._order.random
-        turns, last = 0, None
+        events = self._events
+        runnable = self.runnable
+        failures = self.failures
+        draw = self._order.random
+        turns = 0
+        last = None
         while not failures and self.now_ns <= end_ns:
             if events and events[0][0] <= self.now_ns:
                 heappop(events)[2]()

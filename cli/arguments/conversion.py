@@ -23,7 +23,8 @@ class _Conversion:
         self._typers_own = typers_own
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
-        kind, parser = self._descriptor.annotation, self._descriptor.parameter_info.parser
+        kind = self._descriptor.annotation
+        parser = self._descriptor.parameter_info.parser
         is_list = param.multiple or param.nargs == -1
         if value is None:
             return () if is_list else None

@@ -29,7 +29,9 @@ from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
 
 CLEANUPS = 10_000
-OBJECTS, LEASED_OBJECTS, PREFIX = 100_000, 1_500, "garbage/"
+OBJECTS = 100_000
+LEASED_OBJECTS = 1_500
+PREFIX = "garbage/"
 REQUEST_KINDS = {"lists": "List", "heads": "HeadObject", "deletes": "Delete", "gets": "Get"}
 """How MinIO's names for the requests of each kind begin."""
 CLEANED = "bench-cleanup"
@@ -88,7 +90,9 @@ async def _due_files(subject: Subject, run: Run, count: int) -> AsyncIterator[No
 
 async def through_worker(subject: Subject, run: Run) -> list[Row]:
     """Operations are cleanups; percentiles are the probe's. Each row has one worker, in a process of its own."""
-    count, cluster, rows = run.operations or CLEANUPS, subject.processes, []
+    count = run.operations or CLEANUPS
+    cluster = subject.processes
+    rows = []
     log = cluster.files.with_name("worker.log")
     for function, program in WORKERS.items():
         run.note(f"taking {count} leases for a worker whose function is {function}")
@@ -107,7 +111,8 @@ async def prefix(subject: Subject, run: Run) -> list[Row]:
 
 async def objects(subject: Subject, run: Run) -> list[Row]:
     """As `prefix`, with a lease for each object. The same objects are then deleted without a cluster."""
-    count, store = run.operations or LEASED_OBJECTS, subject.processes.minio
+    count = run.operations or LEASED_OBJECTS
+    store = subject.processes.minio
     assert store is not None, "the scenario asks for it"
     row = await _clean_bucket(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
     store.fill(PREFIX, count)
@@ -125,7 +130,8 @@ async def _clean_bucket(subject: Subject, run: Run, count: int, places: Sequence
     await subject.make_namespace(CLEANED)
     leases = await subject.acquire_cleanups(CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)})
     await _make_due(subject, leases)
-    before, store_s = store.requests(), processor_s([store.pid])
+    before = store.requests()
+    store_s = processor_s([store.pid])
     cost, renewals = await _clean(subject, run, count)
     more = {"cleaned_ms": milliseconds(cost.elapsed_ns), "store_cpu_s": processor_s([store.pid], since_s=store_s)}
     sent = store.requests() - before

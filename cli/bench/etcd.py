@@ -87,7 +87,9 @@ class Etcd:
     """Three processes, named by their positions, and calls to them."""
 
     def __init__(self, program: str, folder: Path) -> None:
-        self._program, self._folder, self._base = program, folder, free_base_port(NODES)
+        self._program = program
+        self._folder = folder
+        self._base = free_base_port(NODES)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.channels = [grpc.aio.insecure_channel(f"127.0.0.1:{self._base + 1 + n}", OPTIONS) for n in range(NODES)]
         self.leader = 0
@@ -198,7 +200,8 @@ async def acquire(
 
 async def keep_alive(etcd: Etcd, run: Run) -> list[Row]:
     """Its only way to renew: one lease a message, on streams."""
-    leases, request = enumerate(itertools.cycle(await etcd.fill(scenarios.POOL))), _messages()["LeaseId"]
+    leases = enumerate(itertools.cycle(await etcd.fill(scenarios.POOL)))
+    request = _messages()["LeaseId"]
     method = etcd.channels[etcd.leader].stream_stream(
         "/etcdserverpb.Lease/LeaseKeepAlive", request.SerializeToString, _messages()["Lease"].FromString
     )

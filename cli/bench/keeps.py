@@ -35,11 +35,13 @@ from garbagetruck.v1 import cluster_pb2
 
 STORAGE = "folder"
 KEEPS = 1_000_000
-PAIRS, WARM_UP_PAIRS = 60, 3
+PAIRS = 60
+WARM_UP_PAIRS = 3
 TURN_S = 0.3
 """Short turns, so that a busy moment of the machine hits both clusters."""
 IN_FLIGHT = 64
-BATCH, BATCHES_IN_FLIGHT = 100, 4
+BATCH = 100
+BATCHES_IN_FLIGHT = 4
 WAIT_S_MAX = 900.0
 POLL_S = 0.2
 
@@ -71,7 +73,9 @@ async def measure(without: Subject, run: Run) -> list[Row]:
 
 async def _in_turns(run: Run, without: Call, among: Call, in_flight: int, batch: int) -> Row:
     """The row of all turns among the keeps, with the median and the quartiles of the pairs' ratios."""
-    own, cost, ratios = Samples(), Cost(), []
+    own = Samples()
+    cost = Cost()
+    ratios = []
     for number in range(-WARM_UP_PAIRS, PAIRS):
         rates = {}
         for call in (without, among) if number % 2 else (among, without):
@@ -90,7 +94,8 @@ async def _in_turns(run: Run, without: Call, among: Call, in_flight: int, batch:
 
 async def _during_snapshots(subject: Subject, run: Run) -> Row:
     run.note("asking each node for a snapshot, while another client acquires")
-    probe, term = Probe(), (await _healthy(subject)).term
+    probe = Probe()
+    term = (await _healthy(subject)).term
     async with in_background(probe.run(subject.acquire)):
         spans, sizes = zip(*[await subject.copy_snapshot(node_id) for node_id in sorted(subject.nodes)], strict=True)
     return {

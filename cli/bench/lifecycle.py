@@ -48,7 +48,8 @@ class Watch:
     def look(self, now_ns: int) -> None:
         while self.coming and self.coming[0][0] <= now_ns:
             self.overdue.append(self.coming.popleft())
-        watched, self.overdue = self.overdue, []
+        watched = self.overdue
+        self.overdue = []
         for deadline_ns, path in watched:
             if os.access(path, os.F_OK):
                 self.overdue.append((deadline_ns, path))
@@ -94,7 +95,10 @@ async def live(run: Run, lease: Lease, root: Path, count: int, rate_per_s: float
     """
     load = "steady" if math.isfinite(rate_per_s) else "full"
     (folder := root / load).mkdir()
-    samples, watch, numbers, step = Samples(), Watch(), iter(range(count)), math.ceil(count / WATCHED_MAX)
+    samples = Samples()
+    watch = Watch()
+    numbers = iter(range(count))
+    step = math.ceil(count / WATCHED_MAX)
 
     async def begin_life() -> None:
         number = next(numbers)
@@ -119,7 +123,8 @@ async def live(run: Run, lease: Lease, root: Path, count: int, rate_per_s: float
             async with waiting(LONG_WAIT_S_MAX + count / DELETED_PER_S_MIN, lambda: "the last file to go"):
                 while watch.coming or watch.overdue or not _is_empty(folder):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
-    lives, used_s = len(samples.latencies_ns), (cost.client_cpu_s or 0) + (cost.server_cpu_s or 0)
+    lives = len(samples.latencies_ns)
+    used_s = (cost.client_cpu_s or 0) + (cost.server_cpu_s or 0)
     return run.row(samples, lives, replace(cost, elapsed_ns=cost.elapsed_ns - KEPT_NS), CALLERS) | {
         "load": load,
         "leased_per_s": round(lives * NS_PER_S / leased_ns, 1),

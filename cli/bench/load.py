@@ -74,7 +74,9 @@ class Run:
     def timed(self) -> Iterator[Cost]:
         """Yield a `Cost` that is filled in when the block ends."""
         cost = Cost()
-        server_s, client_s, began_ns = self.server_cpu_s(), time.process_time(), time.perf_counter_ns()
+        server_s = self.server_cpu_s()
+        client_s = time.process_time()
+        began_ns = time.perf_counter_ns()
         yield cost
         cost.elapsed_ns = time.perf_counter_ns() - began_ns
         cost.client_cpu_s = round(time.process_time() - client_s, 2)
@@ -99,10 +101,12 @@ class Run:
     async def measure(self, call: Call, in_flight: int, *, batch: int = 1, calls_max: float = math.inf) -> Row:
         """Warm up, then measure a closed loop. Each call does `batch` operations; `calls_max` includes the warm-up."""
         if self.operations is None:
-            calls, duration_s = math.inf, self.duration_s
+            calls = math.inf
+            duration_s = self.duration_s
             warm_up = await closed_loop(call, in_flight, calls_max, WARM_UP_S)
         else:
-            calls, duration_s = math.ceil(self.operations / batch), math.inf
+            calls = math.ceil(self.operations / batch)
+            duration_s = math.inf
             warm_up = await closed_loop(call, in_flight, min(calls, calls_max, WARM_UP_CALLS_MAX), math.inf)
         calls = min(calls, calls_max - warm_up.calls)
         in_flight = max(1, int(min(in_flight, calls)))
@@ -165,7 +169,8 @@ async def paced(call: Callable[[], Awaitable[object]], rate_per_s: float) -> Asy
 
     No call waits for another, and each latency counts from when the call was due. So a stall is seen in full.
     """
-    samples, under_way = Samples(), list[asyncio.Task[None]]()
+    samples = Samples()
+    under_way = list[asyncio.Task[None]]()
 
     async def send(due_ns: int) -> None:
         try:

@@ -20,7 +20,9 @@ from garbagetruck.chaos.processes.lifetime import killed_with_parent
 from garbagetruck.cli.bench.load import BenchError
 from garbagetruck.cluster.local.ports import free_base_port
 
-HANDLER, BUCKET, USER = "blobs", "bench", "bench"
+HANDLER = "blobs"
+BUCKET = "bench"
+USER = "bench"
 VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
 TIMEOUT_S = 60.0
 POLL_S = 0.05
@@ -29,8 +31,10 @@ _REQUESTS = re.compile(r'^minio_api_requests_total\{name="(\w+)".* (\S+)$', re.M
 
 class Minio:
     def __init__(self, folder: Path) -> None:
-        self._folder, self._bucket = folder, folder / "data" / BUCKET
-        self._address, self._password = f"127.0.0.1:{free_base_port(1) + 1}", secrets.token_hex(16)
+        self._folder = folder
+        self._bucket = folder / "data" / BUCKET
+        self._address = f"127.0.0.1:{free_base_port(1) + 1}"
+        self._password = secrets.token_hex(16)
         self._process: subprocess.Popen[bytes] | None = None
 
     @property

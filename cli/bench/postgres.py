@@ -96,7 +96,9 @@ def serve(folder: str, standbys: int = 0) -> None:
 @contextlib.contextmanager
 def _servers(folder: Path, standbys: int) -> Iterator[EmbeddedPostgres]:
     """Yield the primary. A standby begins as a copy of it, made while it is stopped."""
-    binaries, account, copies = find_binaries(), account_for_server(), [folder / str(n) for n in range(standbys)]
+    binaries = find_binaries()
+    account = account_for_server()
+    copies = [folder / str(n) for n in range(standbys)]
     primary = EmbeddedPostgres(folder / "server", binaries, options=OPTIONS | (ONE_CONFIRMS if standbys else {}))
     with contextlib.ExitStack() as stack:
         stack.callback(primary.stop)

@@ -109,7 +109,8 @@ async def _measure_etcd(run: Run) -> list[Row]:
 
 
 def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
-    name, scenario = run.scenario, SCENARIOS[run.scenario]
+    name = run.scenario
+    scenario = SCENARIOS[run.scenario]
 
     async def measure(addresses: Sequence[str], throwaway: Throwaway | None) -> list[Row]:
         async with connect(addresses, throwaway) as subject:

@@ -199,7 +199,8 @@ async def mass_expiry(subject: Subject, run: Run) -> list[Row]:
 async def _expire(subject: Subject, run: Run, namespace: str, count: int, holders: int) -> Row:
     run.note(f"taking {count} leases of {holders} holders")
     leases = await subject.acquire_many(count, namespace=namespace, holders=holders)
-    probe, nodes = Probe(), list(subject.nodes.values())
+    probe = Probe()
+    nodes = list(subject.nodes.values())
     sent_ns: list[int] = []
 
     async def shorten(lease_ids: Sequence[str]) -> None:
@@ -280,7 +281,8 @@ async def measure_failover(
 
     An outage lasts until the first success of a later term: one of the old term may have been on its way already.
     """
-    outages, acknowledged = Samples(), 0
+    outages = Samples()
+    acknowledged = 0
     first_success_ns: dict[int, int] = {}  # by term
 
     async def caller(first: int) -> None:
@@ -377,7 +379,9 @@ async def memory(subject: Subject, run: Run) -> list[Row]:
     """Operations are the leases taken; percentiles cover all calls of the probe."""
     empty_mib = subject.processes.resident_mib_max()
     leases, cost = await _fill(subject, run)
-    filled_mib, parts, probe = subject.processes.resident_mib_max(), list(batched(leases, BATCH_ITEMS_MAX)), Probe()
+    filled_mib = subject.processes.resident_mib_max()
+    parts = list(batched(leases, BATCH_ITEMS_MAX))
+    probe = Probe()
 
     async def renewer(number: int) -> None:
         due_s = time.perf_counter()
@@ -436,7 +440,9 @@ async def growth(subject: Subject, run: Run) -> list[Row]:
 
 async def pages(subject: Subject, run: Run) -> list[Row]:
     """Operations are listed items; percentiles are of pages, which one caller reads from the first to the last."""
-    count, leader, rows = run.operations or LISTED, subject.leader, []
+    count = run.operations or LISTED
+    leader = subject.leader
+    rows = []
     await _fill(subject, replace(run, operations=count))
     await _until_calm(subject.processes, NS_PER_S)
     lists: dict[str, tuple[Any, Any]] = {
@@ -444,7 +450,9 @@ async def pages(subject: Subject, run: Run) -> list[Row]:
         "resources": (leader.resource.ListResources, resource_pb2.ListResourcesRequest),
     }
     for (kind, (method, request)), size in itertools.product(lists.items(), PAGE_SIZES):
-        samples, listed, token = Samples(), 0, ""
+        samples = Samples()
+        listed = 0
+        token = ""
         with run.timed() as cost:
             while token or not samples.latencies_ns:
                 sent_ns = time.perf_counter_ns()
@@ -452,7 +460,8 @@ async def pages(subject: Subject, run: Run) -> list[Row]:
                     request(namespace=BULK_NAMESPACE, page_size=size, page_token=token), timeout=CALL_TIMEOUT_S
                 )
                 samples.latencies_ns.append(time.perf_counter_ns() - sent_ns)
-                listed, token = listed + len(getattr(page, kind)), page.next_page_token
+                listed = listed + len(getattr(page, kind))
+                token = page.next_page_token
         if listed != count:
             raise BenchError(f"{listed} of {count} {kind} were listed")
         rows.append(run.row(samples, count, cost) | {"listed": kind, "page_size": size})
@@ -465,7 +474,9 @@ async def copies(subject: Subject, run: Run) -> list[Row]:
     Then every node is killed, and the manual's commands restore the cluster from PostgreSQL alone.
     """
     leases, filling = await _fill(subject, run)
-    probe, processes, founder = Probe(), subject.processes, min(subject.nodes)
+    probe = Probe()
+    processes = subject.processes
+    founder = min(subject.nodes)
     async with in_background(probe.run(subject.acquire)):
         calm = await _until_calm(processes)
         run.note("asking each node for a snapshot, while another client acquires")
@@ -500,10 +511,12 @@ async def _watch_snapshots(processes: Throwaway) -> list[Span]:
     """Wait for a snapshot on each node and `CALM_NS` without one. Return when each snapshot began and ended."""
     spans: list[Span] = []
     began_ns: dict[str, int] = {}
-    missing, calm_ns = set(processes.nodes), 0.0
+    missing = set(processes.nodes)
+    calm_ns = 0.0
     async with waiting(LONG_WAIT_S_MAX, lambda: f"snapshots of {', '.join(sorted(missing)) or 'all nodes'} to finish"):
         while began_ns or missing or calm_ns < CALM_NS:
-            writing, now_ns = processes.writing_snapshots(), time.perf_counter_ns()
+            writing = processes.writing_snapshots()
+            now_ns = time.perf_counter_ns()
             for node_id in began_ns.keys() - writing:
                 spans.append((began_ns[node_id], now_ns))
                 missing.discard(node_id)
@@ -528,7 +541,8 @@ async def _start_again(subject: Subject, node_ids: list[str], leases: int) -> in
     """Start killed nodes. Return the nanoseconds until each gives a linearizable answer that counts all leases."""
     for node_id in node_ids:
         subject.processes.serve(node_id)
-    request, began_ns = namespace_pb2.NamespaceServiceGetRequest(namespace=BULK_NAMESPACE), time.perf_counter_ns()
+    request = namespace_pb2.NamespaceServiceGetRequest(namespace=BULK_NAMESPACE)
+    began_ns = time.perf_counter_ns()
 
     async def count_leases(node: Stubs) -> int:
         while True:

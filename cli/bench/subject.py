@@ -124,7 +124,8 @@ class Throwaway:
             self.minio = Minio(self._folder / "minio")
             self.minio.start()
             handlers += self.minio.handlers
-        log, data_dir = self._folder / "up.log", self._folder / "cluster"
+        log = self._folder / "up.log"
+        data_dir = self._folder / "cluster"
         flags = ["--data-dir", data_dir, "--base-port", str(free_base_port(NODES)), "--storage", self.storage]
         if self.token:
             (self._folder / "grants.toml").write_text(GRANT + proof_line(self.token), encoding="ascii")
@@ -189,10 +190,13 @@ class Throwaway:
         Return nanoseconds, processor time and peak MiB.
         """
         node = self.nodes[node_id]
-        config, folder = node.config.read_text(encoding="utf-8"), node.data_dir.with_name("restored")
+        config = node.config.read_text(encoding="utf-8")
+        folder = node.data_dir.with_name("restored")
         source = source or tomllib.loads(config)["storage"]["dsn"]
         flags = ["--from", source, "--data-dir", folder, "--config", node.config]
-        log, began_ns, peak_mib = node.log.with_suffix(".restore"), time.perf_counter_ns(), 0.0
+        log = node.log.with_suffix(".restore")
+        began_ns = time.perf_counter_ns()
+        peak_mib = 0.0
         process = _spawn(self.python, MAIN, ["snapshot", "restore", *flags, "--yes"], log)
         while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 gives this process's own usage
             # Keep the last reading: the first ones still show the parent's memory.
@@ -375,7 +379,8 @@ class Subject:
             if holders:
                 made.holder = f"{self.holder}-{number % holders}"
             if sessions:
-                made.session_id, made.ttl_ms = sessions[number % len(sessions)], 0
+                made.session_id = sessions[number % len(sessions)]
+                made.ttl_ms = 0
             return made
 
         return await self.acquire_items(namespace, map(item, range(count)))
@@ -410,7 +415,8 @@ class Subject:
 
     async def copy_snapshot(self, node_id: str) -> tuple[Span, int]:
         """Repeat one request until the snapshot is durable, as `snapshot create` does. Return its span and bytes."""
-        request, began_ns = cluster_pb2.CreateSnapshotRequest(request_id=new_id()), time.perf_counter_ns()
+        request = cluster_pb2.CreateSnapshotRequest(request_id=new_id())
+        began_ns = time.perf_counter_ns()
         async with waiting(LONG_WAIT_S_MAX, lambda: "a snapshot to be copied"):
             while True:
                 try:
@@ -473,7 +479,8 @@ async def _stubs(stack: contextlib.AsyncExitStack, endpoint: str, throwaway: Thr
 async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> AsyncIterator[Subject]:
     """Find the leader and create the namespace. On a user's cluster, release the run's leases at the end."""
     async with contextlib.AsyncExitStack() as stack:
-        nodes, leader_id = {}, ""
+        nodes = {}
+        leader_id = ""
         for endpoint in endpoints:
             node = await _stubs(stack, endpoint, throwaway)
             try:

@@ -19,7 +19,8 @@ KINDS = ("temp_file", "lease", "lease_without_file")
 
 async def measure(subject: Subject, run: Run) -> list[Row]:
     """Operations and percentiles are of the `temp_file` blocks: under `async with`, and then under `with`."""
-    endpoints, root = subject.processes.endpoints, subject.processes.files
+    endpoints = subject.processes.endpoints
+    root = subject.processes.files
 
     async def async_block(kind: str, name: str) -> int:
         began_ns = time.perf_counter_ns()
@@ -51,7 +52,8 @@ def _cleanup(name: str) -> garbagetruck.Cleanup:
 
 async def _in_turns(run: Run, style: str, block: Callable[[str, str], Awaitable[int]]) -> Row:
     """`block` gets a kind and a new name, and returns its time in nanoseconds."""
-    samples, orders = {kind: Samples() for kind in KINDS}, itertools.cycle(itertools.permutations(KINDS))
+    samples = {kind: Samples() for kind in KINDS}
+    orders = itertools.cycle(itertools.permutations(KINDS))
 
     async def turn() -> None:
         for kind in next(orders):

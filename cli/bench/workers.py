@@ -34,10 +34,12 @@ from garbagetruck.v1 import cleanup_pb2, lease_pb2, namespace_pb2
 
 HANDLER = "scratch"
 HANDLERS = f'[handlers.{HANDLER}]\nkind = "worker"\nper_host = true\n'
-ORPHANS, ORPHANS_PER_HOST = 100_000, 100
+ORPHANS = 100_000
+ORPHANS_PER_HOST = 100
 WORKERS, RELEASING_S, REST_S, SHORTENING_S = 200, 20.0, 60.0, 10.0
 """For `ORPHANS`. A smaller run has less of each, in proportion."""
-HOLDERS, PAUSE_S = 8, 0.2
+HOLDERS = 8
+PAUSE_S = 0.2
 ABSENT = "bench-absent"
 """The namespace of the orphans."""
 WAIT_S_MAX = 300.0
@@ -60,7 +62,9 @@ class Hosts:
 
     async def start(self, name: str) -> None:
         """Start a worker at the next node in turn, where it stays."""
-        nodes, root, ready = list(self.subject.processes.nodes.values()), self.root(name), asyncio.Event()
+        nodes = list(self.subject.processes.nodes.values())
+        root = self.root(name)
+        ready = asyncio.Event()
         client = garbagetruck.connect(nodes[len(self.ids) % NODES].api, prefer_leader=False, token="", tls=False)
         truck = await self.stack.enter_async_context(client)
         work = truck.work(HANDLER, self._note, root=root, name=name, on_ready=ready.set)
@@ -80,9 +84,11 @@ class Hosts:
 async def measure(subject: Subject, run: Run) -> list[Row]:
     """Percentiles are of the time until a function starts: from a release, or from the start of a returning worker."""
     count = run.operations or ORPHANS
-    share, term = min(1.0, count / ORPHANS), (await subject.status()).term
+    share = min(1.0, count / ORPHANS)
+    term = (await subject.status()).term
     async with AsyncExitStack() as stack:
-        twin, hosts = await stack.enter_async_context(second_cluster(subject)), Hosts(subject, stack)
+        twin = await stack.enter_async_context(second_cluster(subject))
+        hosts = Hosts(subject, stack)
         absent = [ensure_host_id(hosts.root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
         for namespace in (NAMESPACE, ABSENT):
             await subject.make_namespace(namespace, namespace_pb2.CleanupSettings(grace_ms_min=0))
@@ -111,7 +117,8 @@ async def _while_falling_due(hosts: Hosts, run: Run, leases: Sequence[str], shor
     Nothing is claimed while expiries are being swept, whatever its handler, so the releases wait for that.
     """
     run.note("letting them expire together, while leases of the present hosts are released")
-    subject, deadline_ns = hosts.subject, time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
+    subject = hosts.subject
+    deadline_ns = time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         ttl_ms = max(1_000, (deadline_ns - time.perf_counter_ns()) // NS_PER_MS)
         await subject.shorten(ABSENT, lease_ids, ttl_ms)
@@ -130,9 +137,11 @@ async def _at_rest(pair: Sequence[Subject], run: Run, rest_s: float) -> Row:
     await asyncio.sleep(rest_s / 4)  # for the snapshots that the orphans have caused
     pair = [replace(each, leader_id=await each.leader_now()) for each in pair]
     first_indexes = [await _applied_index(each) for each in pair]
-    before_s, began_s = [_leader_s(each) for each in pair], time.perf_counter()
+    before_s = [_leader_s(each) for each in pair]
+    began_s = time.perf_counter()
     await asyncio.sleep(rest_s)
-    after_s, elapsed_s = [_leader_s(each) for each in pair], time.perf_counter() - began_s
+    after_s = [_leader_s(each) for each in pair]
+    elapsed_s = time.perf_counter() - began_s
     without, among = (100 * (after - before) / elapsed_s for before, after in zip(before_s, after_s, strict=True))
     entries = [await _applied_index(each) - first for each, first in zip(pair, first_indexes, strict=True)]
     return {
@@ -161,7 +170,10 @@ async def _returning(hosts: Hosts, run: Run, count: int) -> Row:
 @asynccontextmanager
 async def _releasing(hosts: Hosts) -> AsyncIterator[Samples]:
     """Lease and release on each host in turn, in a closed loop with pauses. The last cleanups are waited for."""
-    subject, samples, in_turn, is_over = hosts.subject, Samples(), itertools.cycle(hosts.ids), asyncio.Event()
+    subject = hosts.subject
+    samples = Samples()
+    in_turn = itertools.cycle(hosts.ids)
+    is_over = asyncio.Event()
 
     async def release_one() -> None:
         path = f"released-{next(subject.numbers)}"

@@ -105,7 +105,8 @@ def check(
 def who(invocation: Invocation) -> None:
     """Show the grant of your token or certificate, and what it allows."""
     identity = call(invocation, lambda truck: truck.access.who())
-    grant, fields = identity.grant, shapes.to_json(identity)
+    grant = identity.grant
+    fields = shapes.to_json(identity)
     if invocation.output.is_structured:
         print_one(invocation.output, fields, (), "")
         return

@@ -239,7 +239,8 @@ def _lines(broken: str | None, judged: Sequence["Judged"]) -> list[str]:
 
 
 def _fields(judged: "Judged") -> Mapping[str, Any]:
-    mutant, trial = judged.mutant, judged.trial
+    mutant = judged.mutant
+    trial = judged.trial
     return {
         "mutant": mutant.name,
         "verdict": trial.fate.value,

@@ -555,7 +555,8 @@ def now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", actor: 
     A file without a lease is deleted even if a program still has its block open, or writes to it. The command
     and its dry run name the locks that the cluster knows of. It looks for a lock only once the grace is over.
     """
-    who, is_bulk = actor or user_at_host(), _is_bulk(invocation, resource)
+    who = actor or user_at_host()
+    is_bulk = _is_bulk(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
@@ -827,7 +828,8 @@ def _settle(invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, reta
     report = SettleReport(verdict.value, len(found), more, retargeted=[] if retarget else None)
 
     async def work(truck: Truck) -> None:
-        progress, sent = Progress(), 0
+        progress = Progress()
+        sent = 0
         for batch in batched(found, BATCH_ITEMS_MAX):
             errors = await truck.cleanups.settle_many(batch, verdict, reason=reason, actor=actor, retarget=retarget)
             for each, error in zip(batch, errors, strict=True):
@@ -919,7 +921,8 @@ def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoRet
         host = call(invocation, lambda truck: find_host(truck, invocation, name))
         note(f"{name} is host {host}")
     found = call(invocation, lambda truck: _find_on_host(truck, invocation, host))
-    report, going = SettleReport(Verdict.ABANDONED.value, len(found), more=False), list[Resource]()
+    report = SettleReport(Verdict.ABANDONED.value, len(found), more=False)
+    going = list[Resource]()
     for each in found:
         if refusal := _why_it_stays(replace(invocation, namespace=each.namespace), each, host):
             report.count_refusal(each.name, *refusal)
@@ -937,7 +940,8 @@ def _discard_host(invocation: Bulk, host: str, reason: str, actor: str) -> NoRet
         invocation.confirm(f"{chosen} will be {EFFECTS[Verdict.ABANDONED]}.")
 
     async def give_up(truck: Truck, each: Resource) -> None:
-        name, generation = each.name, each.generation
+        name = each.name
+        generation = each.generation
         try:
             if each.state in (ResourceState.LIVE, ResourceState.ORPHANED):
                 await truck.resources.forget(name, reason=reason, generation=generation, force=bool(each.leases))
@@ -963,7 +967,8 @@ async def _find_on_host(truck: Truck, invocation: Bulk, host: str) -> list[Resou
     """The host's resources with their leases, namespace by namespace. If there are none, it says why."""
     if any(worker.host == host for each in await truck.handlers() for worker in each.workers):
         fail(f"host {host} is not gone: its worker is connected, and cleans it; stop that first", Exit.PRECONDITION)
-    found, known = list[Resource](), set[str]()
+    found = list[Resource]()
+    known = set[str]()
     names = [each.name async for each in truck.namespaces.list()] if invocation.all_namespaces else []
     for name in names or [invocation.namespace]:
         async with client_of(replace(invocation, namespace=name)) as there:

@@ -196,7 +196,8 @@ def init(
     Keep ca.key and api-ca.key where no node can read them: whoever has them can be any node or client.
     """
     nodes = node or ([] if api or client else ["n1", "n2", "n3"])
-    apis, clients = api or [], client or []
+    apis = api or []
+    clients = client or []
     _check_names((cluster_id, *nodes, *clients))
     for host in (host for each in apis for host in each.split(",")):
         if not _HOST.fullmatch(host) or host == "ca":

@@ -98,7 +98,8 @@ def accept(
 
 async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
     """The handlers, and whether their counts are real. Other callers get zeros, which would look like no worker."""
-    handlers, identity = await truck.handlers(), await truck.access.who()
+    handlers = await truck.handlers()
+    identity = await truck.access.who()
     if identity.mode != "enforce" or (grant := identity.grant) is None:
         return handlers, True
     return handlers, READ in grant.verbs and ALL in grant.namespaces and not grant.resources

@@ -228,14 +228,16 @@ def renew(
     """
     if bool(lease_ids) == bool(holder):
         raise typer.BadParameter("name lease ids, or --holder, and not both")
-    ids, ttl_s = lease_ids or [], 0.0 if ttl is None else ttl / 1_000
+    ids = lease_ids or []
+    ttl_s = 0.0 if ttl is None else ttl / 1_000
 
     async def work(truck: Truck) -> list[tuple[str, float | GarbageTruckError]]:
         if holder:
             return list((await truck.renew_holder(holder, ttl=ttl_s)).items())
         return list(zip(ids, await truck.renew(ids, ttl=ttl_s), strict=True))
 
-    done, refused = [], {}
+    done = []
+    refused = {}
     results = call(as_sign_of_life(invocation), work)
     if not results:
         fail(f"{holder} has no lease; {advised(invocation, 'lease list')} shows all holders", Exit.NOT_FOUND)
@@ -586,7 +588,8 @@ def close_session(
     )
 
     async def work(truck: Truck) -> None:
-        total, refusals = 0, []
+        total = 0
+        refusals = []
         for each in session_id:
             try:
                 total += (released := await truck.sessions.close(each, on_behalf=on_behalf))

@@ -132,7 +132,8 @@ def _client_of_the_rest(invocation: Invocation, others: Iterable[str]) -> Truck 
 async def _wait(invocation: Invocation, truck: Truck, member_id: str, timeout_ms: int, *, joins: bool) -> None:
     """Wait until the member votes, or is gone. Print each new reason for the delay, and exit on timeout."""
     doing, undone = ("joins", "has no vote yet") if joins else ("leaves", "is still a member")
-    printed, reached = "", False
+    printed = ""
+    reached = False
     try:
         async with asyncio.timeout(timeout_ms / 1_000):
             while True:

@@ -154,7 +154,8 @@ def _effects(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms
     """What these graces change, in sentences. At a terminal, it asks before one of them deletes what is waiting."""
     if (known := call(invocation, lambda truck: _if_there(truck, name))) is None:
         return []
-    old_ms, old_scratch_ms = known.cleanup.grace_ms_min or 0, known.cleanup.scratch_grace_ms
+    old_ms = known.cleanup.grace_ms_min or 0
+    old_scratch_ms = known.cleanup.scratch_grace_ms
     new_ms = old_ms if grace_ms is None else grace_ms
     was_ms = old_ms if old_scratch_ms is None else min(old_scratch_ms, old_ms)
     scratch = ("scratch grace", was_ms, scratch_ms and min(scratch_ms, new_ms))

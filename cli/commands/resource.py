@@ -236,7 +236,8 @@ def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
     names = [each.name for each in held]
     if not names:
         fail(f"no such resource of namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
-    chosen, left = counted(len(names), "resource"), iter(names)
+    chosen = counted(len(names), "resource")
+    left = iter(names)
     _warn_of_unprotected(held)
     invocation.confirm(f"Without hold {hold_id} the cleanup of {chosen} may begin at once.")
 

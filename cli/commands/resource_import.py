@@ -144,7 +144,8 @@ def _print_report(invocation: Invocation, report: ImportReport, *, was_sent: boo
         note(f"{'Note' if key == 'kept' else 'Warning'}: {counted(fields[key], 'line')}, for example: {example}")
     if invocation.output.is_structured:
         return
-    left, causes = report.bad + report.refused, dict(report.causes)
+    left = report.bad + report.refused
+    causes = dict(report.causes)
     for each in report.refusals:
         lines = 1 if was_sent else causes.pop(each["message"], 0)
         if lines and len(report.causes) - len(causes) <= CAUSES_SHOWN_MAX:

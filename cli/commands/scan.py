@@ -83,11 +83,13 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     A thing is reported as unexplained if it is old enough, the cluster neither tracks nor keeps it, and your references
     do not mention it. References that match nothing are reported as missing. See `garbagetruck docs scan`.
     """
-    started_s, references = time.time(), references or []
+    started_s = time.time()
+    references = references or []
     _check_flags(invocation, [folder, bucket, listing], references, cleanup)
     if column and column[1:] and len(column) != len(references) + bool(argv):
         raise typer.BadParameter("is given twice or more, but not once for each list", param_hint="--column")
-    template, pattern = Template.parse(cleanup[0]), Pattern.parse_name(name)
+    template = Template.parse(cleanup[0])
+    pattern = Pattern.parse_name(name)
     if not listing and (words := {*template.words, *pattern.words} - NAME_WORDS - ({"bucket"} if bucket else set())):
         raise typer.BadParameter(f"only a listing has columns such as {{{min(words)}}}; write {{name}}")
     if argv and "--" not in context.meta["typed"][1]:
@@ -219,7 +221,8 @@ def _finish(
 
 
 def _remarks(comparison: Comparison, used: list[References]) -> Iterator[str]:
-    inventory, keeps = comparison.inventory, comparison.keeps
+    inventory = comparison.inventory
+    keeps = comparison.keeps
     if comparison.example is None:
         yield "Note: the scan found no things; check the store's name and the prefix"
     elif origin := comparison.store.origin:

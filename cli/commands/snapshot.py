@@ -569,7 +569,8 @@ def _advice(restored: Fields) -> list[str]:
 
 def _next(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
     """The steps that follow, as lines for a shell."""
-    data_dir, wait_ms = quoted(restored["data_dir"]), restored["wait_ms"]
+    data_dir = quoted(restored["data_dir"])
+    wait_ms = restored["wait_ms"]
     credentials: Fields = {name: os.environ.get(f"{ENV_PREFIX}_{name.upper()}", "") for name in CREDENTIALS}
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
     is_in_chart = config.with_name(CHART_FILE).exists()

@@ -99,7 +99,8 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     Nothing is overwritten. If the filters match several versions of a path, the newest comes back. The cluster does
     not track a restored thing until it is leased again.
     """
-    selection, dry_run = invocation.selection(paths), invocation.dry_run
+    selection = invocation.selection(paths)
+    dry_run = invocation.dry_run
     with _opened(root) as trash:
         found = _find(trash, selection)
         plan = plan_restore(trash, found, dry_run=dry_run)
@@ -134,7 +135,8 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 
     Every chosen version of a path is deleted. If --until is a whole day or week, what was trashed during it stays.
     """
-    selection, dry_run = invocation.selection(paths), invocation.dry_run
+    selection = invocation.selection(paths)
+    dry_run = invocation.dry_run
     if (until := invocation.until) and until.last_ms > until.first_ms + 999:  # in doubt, less is deleted
         selection = replace(selection, until_ms=until.first_ms)
         note(
@@ -182,7 +184,9 @@ def _each(
     trash: RootTrash, entries: Sequence[Entry], act: Callable[[Entry], None], verb: str
 ) -> tuple[list[Entry], list[Fields]]:
     """Return the entries that were done, and the rows of those that failed."""
-    done, failed, progress = list[Entry](), list[Fields](), Progress()
+    done = list[Entry]()
+    failed = list[Fields]()
+    progress = Progress()
     for entry in entries:
         try:
             act(entry)

@@ -106,7 +106,8 @@ def worker(  # typer reads flags from parameters
     _check_arguments(argv or [])
     argv = [find_program(argv[0]), *argv[1:]] if argv else []
     concurrency = concurrency or (CONCURRENCY_DEFAULT if argv else FILES_AT_ONCE)
-    logger, notes = logging.getLogger("garbagetruck.client.worker"), Notes()
+    logger = logging.getLogger("garbagetruck.client.worker")
+    notes = Notes()
     logger.addHandler(notes)
     try:
         opened = None if root is None else open_root(root, name)
@@ -173,7 +174,8 @@ def _print(output: Output, task: Task) -> None:
     }
     if task.answer is not None and task.answer.trash_until_wall_ms:
         fields["trash_until_at"] = shapes.moment(task.answer.trash_until_wall_ms)
-        outcome, reason = "trashed", shapes.in_trash(fields)
+        outcome = "trashed"
+        reason = shapes.in_trash(fields)
     line = f"{outcome:<{OUTCOME_WIDTH}}  {task.path}  ({task.namespace}: {task.resource})  {reason}".rstrip()
     with suppress(typer.Exit):  # cleanups go on when nobody reads this
         print_line(output, fields, line, "resource")

@@ -146,7 +146,8 @@ class Importer:
                 self.report.refuse(each.line, None, "BAD_LINE", each.problem)
                 continue
             if DOT_FOLDER.search(each.resource):
-                dotted, example = dotted + 1, example or each.resource
+                dotted = dotted + 1
+                example = example or each.resource
             if self._prefix is None or not each.resource.startswith(self._prefix):
                 self._prefix = common_prefix([self._prefix or each.resource, each.resource])
         if last < self.from_line != 1:
@@ -183,7 +184,9 @@ class Importer:
 
     async def send(self, truck: Truck) -> None:
         """Import the good lines."""
-        holder, report, progress = self.holder, self.report, Progress()
+        holder = self.holder
+        report = self.report
+        progress = Progress()
         with suppress(*DENIED):
             holder = holder or await truck.default_holder()
         leased = await _list_trials(truck, holder, self._prefix or "", report.lines)

@@ -44,7 +44,8 @@ def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row
                 raise TextError("has more after its manifest", "name one manifest")
         elif isinstance(entry, dict):
             if columns is None or keys != tuple(entry):
-                keys, columns = tuple(entry), _columns(entry, column, number)
+                keys = tuple(entry)
+                columns = _columns(entry, column, number)
                 column = columns.titles[columns.name]  # one key holds the names of all entries
             row = columns.row(number, [_text(each) for each in entry.values()])
             if not row.name:
@@ -108,7 +109,8 @@ class Document:
         self.partial = ""
         """After the last entry: how to get the whole list, if this is only a part."""
         self._pieces = text.valid_pieces()
-        self._remedy, self._column = remedy, column
+        self._remedy = remedy
+        self._column = column
         self._text = ""
         self._at = 0
         self._lines_dropped = 0
@@ -126,9 +128,11 @@ class Document:
             yield self._value()
 
     def _object(self) -> Iterator[object]:
-        fields, has_list = self._short_object(), False
+        fields = self._short_object()
+        has_list = False
         if fields is None:
-            fields, size = {}, 0
+            fields = {}
+            size = 0
             for _ in self._parts("}"):
                 key = self._key(fields)
                 if is_list := key in _LISTS and self._peek() in "[n" and not self._has_name(fields):  # or null

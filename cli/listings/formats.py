@@ -115,7 +115,8 @@ def _read(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Ite
 
 def _read_nul(text: Text) -> Iterator[Row]:
     """A line end after the last NUL is no name. After other text, it shows that lines and NULs are mixed."""
-    line, name = 0, ""
+    line = 0
+    name = ""
     for line, following in enumerate(split(chain(text.pieces, ["."]), "\0")):
         if name:
             yield Row(line, name)

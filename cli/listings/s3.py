@@ -37,7 +37,8 @@ def read_ls(text: Text) -> Iterator[Row]:
             count += 1
             time, size, unit, key = found.groups()
             if unit and found.start(3) == _LS_KEY_AT:  # a key that begins like a unit
-                unit, key = None, line[_LS_KEY_AT:]
+                unit = None
+                key = line[_LS_KEY_AT:]
             if not key.endswith("/"):
                 scale = 1_024 ** "BKMGTPE".index(unit[0]) if unit else 1
                 yield Row(number, key, round(float(size) * scale), time_of(time))
@@ -78,7 +79,8 @@ def read_inventory(text: Text, schema: Sequence[str] = (), lines_before: int = 0
             continue
         key = fields["key"] = unquote_plus(fields["key"], errors="surrogateescape")
         if key and not key.endswith("/"):
-            size, time = size_of(fields.get("size", "")), time_of(fields.get("lastmodifieddate", ""))
+            size = size_of(fields.get("size", ""))
+            time = time_of(fields.get("lastmodifieddate", ""))
             yield Row(lines_before + line, key, size, time, fields)
 
 

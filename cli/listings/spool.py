@@ -89,10 +89,13 @@ def _copy(pieces: Iterator[bytes], spool: IO[bytes], *, is_foreign: bool) -> boo
     start = b""
     for piece in pieces:
         spool.write(piece)
-        size, ends = size + len(piece), piece.count(b"\n")
-        lines, line_size = lines + ends, 0 if ends else line_size + len(piece)
+        size = size + len(piece)
+        ends = piece.count(b"\n")
+        lines = lines + ends
+        line_size = 0 if ends else line_size + len(piece)
         if is_foreign:
-            start, is_foreign = start or piece.strip(), not _NAMES_RESOURCE.search(piece)
+            start = start or piece.strip()
+            is_foreign = not _NAMES_RESOURCE.search(piece)
             if is_foreign and (lines > FOREIGN_LINES_MAX or size > FOREIGN_BYTES_MAX):
                 raise _other_format(start)
         if line_size > ENDLESS_LINE_BYTES:

@@ -106,7 +106,8 @@ def _are_rows(cells: Sequence[str], delimiter: str) -> bool:
 
 def _csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:
     """`psql -A` quotes nothing, so its quotes belong to the values. Only its last line tells it from CSV."""
-    has_quotes, opening = False, f'{delimiter}"'
+    has_quotes = False
+    opening = f'{delimiter}"'
     for line in lines:
         has_quotes = has_quotes or line.startswith('"') or opening in line
         if has_quotes and line.startswith("(") and _COUNT.fullmatch(line.rstrip()):
@@ -123,11 +124,13 @@ def read_psql(text: Text, column: str | None) -> Iterator[Row]:
     if not is_psql(text.head()):
         raise TextError("has no header with a line of dashes below it", USE_CSV)
     lines = enumerate((each.removesuffix("\r") for each in text.lines()), 1)
-    above, is_first = "", True
+    above = ""
+    is_first = True
     for number, line in lines:
         if above and _RULE.fullmatch(line):
             yield from _aligned_rows(lines, Columns.of(above.split("|"), column), line)
-            above, is_first = "", False
+            above = ""
+            is_first = False
         elif above and not is_first:
             raise _goes_on(number - 1)
         else:
@@ -187,11 +190,14 @@ def _body(
     found: Iterator[tuple[int, list[str]]], header: list[str], *, has_header: bool
 ) -> Iterator[tuple[int, list[str]]]:
     """The records that have the header's width. Files that were joined repeat the header, and psql adds a count."""
-    width, titles = len(header), sorted(header)
-    count, has_ended = 0, False
+    width = len(header)
+    titles = sorted(header)
+    count = 0
+    has_ended = False
     for line, cells in found:
         if has_header and cells == header and (width > 1 or has_ended):
-            count, has_ended = 0, False
+            count = 0
+            has_ended = False
             continue
         if not any(cells) or (len(cells) < width and not "".join(cells).strip()):
             count += 1

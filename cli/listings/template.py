@@ -29,7 +29,8 @@ class Pattern:
     @classmethod
     def parse(cls, text: str, flag: str) -> Self:
         """Raises `UsageError`."""
-        texts, words = [""], []
+        texts = [""]
+        words = []
         for part in _TOKEN.split(text):
             if part in {"{", "}"}:
                 problem = f"{text!r} has a lone {part}; write a placeholder as in {{path}}, and a brace itself twice"

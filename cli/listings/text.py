@@ -70,7 +70,8 @@ class Text:
 
 def split(pieces: Iterator[str], end: str) -> Iterator[str]:
     """The parts that end with `end`, without it, and a last part that lacks it."""
-    rest, blank = "", 0
+    rest = ""
+    blank = 0
     for piece in pieces:
         parts = (rest + piece).split(end)
         if len(parts[0]) > LINE_BYTES_MAX:

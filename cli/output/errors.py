@@ -194,7 +194,8 @@ def _where_to_look(error: errors.GarbageTruckError, invocation: Invocation) -> s
 
 def _raise_limit(error: errors.GarbageTruckError, invocation: Invocation) -> str:
     """The command that raises the limit by half."""
-    limit, value = error.metadata.get("limit", ""), error.metadata.get("value", "")
+    limit = error.metadata.get("limit", "")
+    value = error.metadata.get("value", "")
     higher = int(value) + 1 + int(value) // 2 if value.isdecimal() else "N"
     if flag := FLAG_OF_FIELD.get(f"limits.{limit}"):
         return advised(invocation, f"namespace set {flag} {higher}", invocation.namespace)

@@ -23,7 +23,8 @@ from garbagetruck.cli.output.advice import quoted
 
 Fields = Mapping[str, Any]
 GAP = "  "
-BOLD, PLAIN = "\x1b[1m", "\x1b[0m"
+BOLD = "\x1b[1m"
+PLAIN = "\x1b[0m"
 
 
 class Column(NamedTuple):
@@ -92,7 +93,9 @@ class ListPrinter:
     """
 
     def __init__(self, output: Output, key: str, columns: Sequence[Column], name: str) -> None:
-        self._output, self._key, self._name = output, key, name
+        self._output = output
+        self._key = key
+        self._name = name
         self._columns = [column for column in columns if output is Output.WIDE or not column.wide]
         self._widths = [len(column.title) for column in self._columns]
         self.printed = 0

@@ -161,7 +161,8 @@ DONE = Shape(
 def _record_converter(kind: type, given: Shape | None = None) -> Callable[[Any], Fields]:
     """Work out once what each key needs, because a list has many rows."""
     shape = given or SHAPES.get(kind, Shape())
-    names, converters = dict[str, str](), dict[str, Callable[[Any], object]]()
+    names = dict[str, str]()
+    converters = dict[str, Callable[[Any], object]]()
     for each in dataclasses.fields(kind):
         name = each.name
         key = shape.renamed.get(name, name.replace("at_wall_ms", "at").replace("_wall_ms", "_at"))

@@ -50,7 +50,8 @@ NAME = b"guardian"
 POLL_S = 0.02
 """How often to poll for the end of processes that are not direct children."""
 PIPE_BYTES_MAX = 1 << 20
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 IS_FROZEN = bool(getattr(sys, "frozen", False))
 """A frozen program has no interpreter to start. It offers `main` as a hidden command."""
 

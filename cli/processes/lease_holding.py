@@ -59,7 +59,8 @@ class Holding:
 
     async def renew(self) -> None:
         """Keep the lease alive until the cluster says that it has ended, or until this is cancelled."""
-        backoff, failing = Backoff(RETRY_DELAY_S_MIN, RETRY_DELAY_S_MAX), False
+        backoff = Backoff(RETRY_DELAY_S_MIN, RETRY_DELAY_S_MAX)
+        failing = False
         while not self._ended:
             self.check_deadline()
             early_s = self.lease.remaining - self.lease.ttl * (1 - RENEW_SHARE)

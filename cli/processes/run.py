@@ -48,7 +48,8 @@ SILENT_WAIT_S = 1.0
 def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | None, **terms: Any) -> int:
     """Return the exit code, in both processes. `terms`: as for `temp_dir`."""
     descriptors = [int(each.name) for each in Path("/proc/self/fd").iterdir() if each.is_symlink()]
-    inherited, awaited = SignalState.take(), PASSED_ON | {signal.SIGCHLD}
+    inherited = SignalState.take()
+    awaited = PASSED_ON | {signal.SIGCHLD}
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     front, (reading, writing) = os.getpid(), os.pipe()
     if child := os.fork():
@@ -174,7 +175,8 @@ class FolderCommand(WrappedCommand[Lease | None]):
         if number in FROM_THE_TERMINAL - self.inherited.unnoticed:
             self._was_interrupted = True
             if self._has_exited:  # a shell's background processes ignore Ctrl-C
-                number, times = signal.SIGTERM, 1
+                number = signal.SIGTERM
+                times = 1
         elif number == signal.SIGTERM and not to_all:
             self._others_lack_sigterm = True
         for _ in range(times):

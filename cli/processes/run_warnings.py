@@ -80,7 +80,8 @@ class Warnings:
     def _check_user(self, uid: int) -> None:
         if os.geteuid() or not uid or self.of_user:  # only root's commands can become somebody else
             return
-        name, remedies = _name_of(uid), []
+        name = _name_of(uid)
+        remedies = []
         with suppress(OSError):  # the command may have removed the folder
             if (found := self.folder.stat()).st_uid != uid and not found.st_mode & 0o022:
                 remedies.append(f"""use `garbagetruck run -- sh -c 'chown {name} "$TMPDIR" && exec "$@"' - COMMAND`""")
@@ -125,7 +126,8 @@ def _name_of(uid: int) -> str:
 
 
 def _may_enter(uid: int, folder: Path) -> bool:
-    found, groups = folder.stat(), []
+    found = folder.stat()
+    groups = []
     with suppress(KeyError):
         groups = os.getgrouplist(_name_of(uid), pwd.getpwuid(uid).pw_gid)
     return found.st_uid == uid or bool(found.st_mode & (0o010 if found.st_gid in groups else 0o001))

@@ -181,7 +181,8 @@ def _answer(task: Task, end: _End, said: str) -> None:
 @contextmanager
 def _stderr_pipe() -> Iterator[tuple[int, int, bytearray]]:
     """Both ends of a pipe whose input is copied to our standard error. Afterwards the array holds the end of it."""
-    loop, tail = asyncio.get_running_loop(), bytearray()
+    loop = asyncio.get_running_loop()
+    tail = bytearray()
     ours, theirs = os.pipe()
 
     def copy() -> None:

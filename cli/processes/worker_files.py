@@ -57,7 +57,8 @@ class FileCleaner:
         return None
 
     async def clean(self, task: Task) -> None:
-        parameters, ended = {"path": task.path}, asyncio.Event()
+        parameters = {"path": task.path}
+        ended = asyncio.Event()
         call = CleanupCall(
             cluster_id=task.cluster_id,
             founded_ms=task.founded_ms,

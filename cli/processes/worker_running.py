@@ -67,7 +67,8 @@ class RunningWorker:
     free_space_min: str = ""
 
     async def until_signal(self, truck: Truck) -> Exit:
-        loop, received = asyncio.get_running_loop(), list[int]()
+        loop = asyncio.get_running_loop()
+        received = list[int]()
         command = CommandCleaner(self.name, self.argv, self.root.real if self.root else None, self.kill_after_ms)
         working = asyncio.create_task(self._work(truck, command))
 
@@ -90,7 +91,8 @@ class RunningWorker:
             await asyncio.to_thread(self.root.leave)
         for ended in await asyncio.gather(watching, working, return_exceptions=True):
             if isinstance(ended, InvalidArgument) and ended.violations and ended.violations[0].field in ARGUMENTS:
-                field, problem = ended.violations[0].field, ended.violations[0].description
+                field = ended.violations[0].field
+                problem = ended.violations[0].description
                 fail(f"{ARGUMENTS[field]}: {problem.removeprefix(f'{field}: ')} [{ended.reason}]")
             if isinstance(ended, Exception):
                 raise ended

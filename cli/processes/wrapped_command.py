@@ -98,7 +98,8 @@ class WrappedCommand(ABC, Generic[LeaseT]):
 
     async def run(self, acquire: Awaitable[LeaseT]) -> int:
         """Acquire the lease, run the command, and return the exit code. Raises the errors of `acquire`."""
-        loop, handled = asyncio.get_running_loop(), guardian.PASSED_ON - guardian.FAULTS - IGNORED_BY_PYTHON
+        loop = asyncio.get_running_loop()
+        handled = guardian.PASSED_ON - guardian.FAULTS - IGNORED_BY_PYTHON
         for number in handled:
             loop.add_signal_handler(number, self._on_signal, number, Receiver.THIS_PROCESS)
         mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)

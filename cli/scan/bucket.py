@@ -48,13 +48,15 @@ class Bucket:
         """Each object by its whole key, without folder markers and the handler's own objects."""
         fields = MappingProxyType({"bucket": self.name})
         for line, each in enumerate(self._objects(self.prefix, PAGE_KEYS_MAX), 1):
-            key, size = each["Key"], each.get("Size")
+            key = each["Key"]
+            size = each.get("Size")
             if not is_ours(key) and not (size == 0 and key.endswith(MARKER_ENDINGS)):
                 yield Row(line, key, size, each.get("LastModified"), fields)
 
     def look(self, key: str) -> Row | None:
         """This object as it is now, or else the first below `key/`. It takes one or two requests."""
-        first, folder = self._first(key), f"{key.removesuffix('/')}/"
+        first = self._first(key)
+        folder = f"{key.removesuffix('/')}/"
         return first if first is None or first.name == key or first.name.startswith(folder) else self._first(folder)
 
     def is_target_of(self, key: str, target: str) -> bool:
@@ -71,7 +73,8 @@ class Bucket:
         while True:
             with _ending_on_failure(f"s3://{self.name}/{self.prefix} at {self.endpoint}"):
                 page = self._client.list_objects_v2(Bucket=self.name, Prefix=prefix, MaxKeys=page_keys, **following)
-            objects, token = page.get("Contents", ()), page.get("NextContinuationToken")
+            objects = page.get("Contents", ())
+            token = page.get("NextContinuationToken")
             if not page.get("Name"):  # botocore reads an empty body, a web page and a list of buckets as no objects
                 self._distrust("its answer is no listing of a bucket")
             if not all(each.get("Key") and each["Key"].startswith(prefix) for each in objects):

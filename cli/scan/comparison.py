@@ -38,8 +38,10 @@ class Comparison:
     """Its steps fill `inventory`, in their order here. They raise `ScanError`, and `TextError` from a template."""
 
     def __init__(self, store: Store, template: Template, name: Pattern, inventory: Inventory) -> None:
-        self.store, self.inventory = store, inventory
-        self._template, self._name = template, name
+        self.store = store
+        self.inventory = inventory
+        self._template = template
+        self._name = name
         self._needs_fields = not NAME_WORDS.issuperset([*template.words, *name.words])
         self.base = ""
         """How all targets of the store begin, if that can be told."""
@@ -74,7 +76,8 @@ class Comparison:
             self.inventory.skip_folders()
 
     async def _name_host(self, truck: Truck) -> None:
-        template, hosting = self._template, await Hosting(self.store.host).asked(truck)
+        template = self._template
+        hosting = await Hosting(self.store.host).asked(truck)
         if hosting.per_host.get(template.handler):
             self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 
@@ -170,7 +173,8 @@ class Comparison:
         return EVERYTHING if self.base.startswith(f"{target}/") else f"{OUTSIDE}{target}"
 
     def conclude(self) -> None:
-        inventory, store = self.inventory, self.store
+        inventory = self.inventory
+        store = self.store
         linked = store.behind_links(inventory.unmatched, self._known_links) if self.base else ()
         if self.keeps.keeps_since_ms or not self.keeps.keeps_remembered:  # otherwise there was no restore
             self._unlisted = [*inventory.unmatched, *linked]
@@ -183,7 +187,8 @@ class Comparison:
 
     def read_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
         """`texts`: the title and the raw text of each list."""
-        inventory, mentions = self.inventory, Mentions()
+        inventory = self.inventory
+        mentions = Mentions()
         whole = list(filter(is_no_cell, chain(inventory.unmatched.values(), inventory.refused)))
         inventory.unmatched.clear()  # makes room for the search
         if not (names := [each.name for each in inventory.unused()]) and not self._links:

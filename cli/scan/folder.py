@@ -31,7 +31,8 @@ class Folder(Store):
     def __init__(self, path: str, prefix: str) -> None:
         if sys.getfilesystemencoding() != "utf-8":
             raise ScanError("this locale does not read the names of files as UTF-8; set PYTHONUTF8=1")
-        self.real, self.prefix = os.path.realpath(path), prefix
+        self.real = os.path.realpath(path)
+        self.prefix = prefix
         self._start = self.real.rstrip("/") + "/"
         self.host = next((host_id(each.parent) for each in hosts_above(self.real)), "")
         self._moved_s: dict[str, float] = {}
@@ -151,11 +152,13 @@ class Folder(Store):
 
     def _is_marked_as(self, base: str) -> bool:
         """A marker tells under which path the nodes have a root, which may be mounted elsewhere here."""
-        here, there = Path(self.real), Path(base.removeprefix("file:"))
+        here = Path(self.real)
+        there = Path(base.removeprefix("file:"))
         while not os.path.lexists(here / f"{MARKER_PREFIX}{digest_of(str(there))}"):
             if not here.name or here.name != there.name:
                 return False
-            here, there = here.parent, there.parent
+            here = here.parent
+            there = there.parent
         return True
 
     # -- after the references ----------------------------------------------------------------------------------------
@@ -176,7 +179,8 @@ class Folder(Store):
             return
         if real is not None:
             yield real
-        paths, links = [Path(self._start + name)], set[Path]()
+        paths = [Path(self._start + name)]
+        links = set[Path]()
         while paths:
             for step in ((path := paths.pop()), *path.parents):
                 if (link := Path(self._real_folder(str(step.parent)), step.name)) not in links:

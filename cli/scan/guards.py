@@ -23,7 +23,8 @@ class Doubt(StrEnum):
 def doubts(inventory: Inventory) -> dict[Doubt, str]:
     """What speaks against the references, with a sentence for each."""
     found = {}
-    unexplained, things = sum(1 for _ in inventory.unexplained()), len(inventory.things)
+    unexplained = sum(1 for _ in inventory.unexplained())
+    things = len(inventory.things)
     if empty := [each.title for each in inventory.lists if not each.count]:
         found[Doubt.EMPTY] = f"{empty[0]} has no references; did its query fail?"
     example = next((each.name for each in inventory.things.values()), None)
@@ -44,7 +45,9 @@ def doubts(inventory: Inventory) -> dict[Doubt, str]:
 
 def _unmatched(references: ReferenceList, thing: str) -> str:
     """Each list is judged alone, so that a long one does not hide a short one that was misread."""
-    title, example, unmatched = references.title, references.example, references.missing + references.refused
+    title = references.title
+    example = references.example
+    unmatched = references.missing + references.refused
     compared = unmatched + references.matched
     if references.outside and not compared:
         return f"all references of {title} lie outside the scanned part, such as {example!r}; is that their spelling?"

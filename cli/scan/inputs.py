@@ -110,7 +110,8 @@ class Input:
 
     def check_unchanged(self) -> None:
         """An export that is still running looks like a short list."""
-        before, now = self._status, self._examine()
+        before = self._status
+        now = self._examine()
         if before and now and (before.st_size, before.st_mtime_ns) != (now.st_size, now.st_mtime_ns):
             raise ScanError(f"{self._path} changed during the scan; scan again when it is complete")
 

@@ -49,7 +49,8 @@ class Thing(msgspec.Struct, gc=False):
     """Only if it cannot be made from the name."""
 
     def use(self, kind: ThingClass = ThingClass.REFERENCED) -> None:
-        self.kind, self.is_used = min(self.kind, kind), True
+        self.kind = min(self.kind, kind)
+        self.is_used = True
 
 
 @dataclass(slots=True)
@@ -216,10 +217,12 @@ class Inventory:
             for key in self._open.pop(0):
                 written = self.unmatched.get(key, key)
                 if key in self.refused:
-                    each.refused, each.example = each.refused + 1, written
+                    each.refused = each.refused + 1
+                    each.example = written
                 elif key not in self.unmatched:
                     each.matched += 1
                 elif is_inside(key, written):
-                    each.missing, each.example = each.missing + 1, written
+                    each.missing = each.missing + 1
+                    each.example = written
                 else:
                     each.outside, each.example = each.outside + 1, each.example or written

@@ -78,7 +78,8 @@ class Mentions:
         for path in chain.from_iterable(map(_paths, names)):
             marks, cells = self._signs(path)
             if (folder := path.rpartition("/")[0]) != latest_folder:
-                cells, latest_folder = cells + _folders(folder), folder
+                cells = cells + _folders(folder)
+                latest_folder = folder
             for mark in filter(None, marks):
                 self._places[hash(mark)] = ""
                 self._mark_lengths[mark[-1][_TAIL]].add(len(mark))
@@ -159,7 +160,8 @@ class Mentions:
 
     def _search_words(self, text: str, place: str) -> set[int]:
         """Returns the marks that stand within the name of a referenced thing, and so do not count."""
-        said, explained = words(text), set()
+        said = words(text)
+        explained = set()
         marks = list(self._new_marks(said))
         used_from = self._used_names(text, said) if marks and self._used else {}
         for key, span in marks:
@@ -231,7 +233,8 @@ def _endings(path: str) -> Iterator[str]:
 
 def _lines(pieces: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Each line with its number. A NUL ends a line, too, unless UTF-16 was appended to other text."""
-    number, rest = 1, ""
+    number = 1
+    rest = ""
     for piece in pieces:
         text = (rest + piece).replace("\r\n", "\n")
         if _UTF_16.search(text):

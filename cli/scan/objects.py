@@ -19,7 +19,8 @@ class Objects(Store):
     names_per_look_max = sys.maxsize
 
     def __init__(self, bucket: Bucket) -> None:
-        self._bucket, self.prefix = bucket, bucket.prefix
+        self._bucket = bucket
+        self.prefix = bucket.prefix
         self.origin = f"the store {bucket.endpoint}"
 
     @override

@@ -75,7 +75,8 @@ class ListedStore(Store):
     origin = "the listing"
 
     def __init__(self, rows: Iterable[Row], prefix: str) -> None:
-        self._rows, self.prefix = rows, prefix
+        self._rows = rows
+        self.prefix = prefix
 
     @override
     def rows(self) -> Iterator[Row]:

@@ -38,7 +38,9 @@ async def find_trials(truck: Truck, invocation: Invocation, handler: str, is_use
     """In all namespaces that the caller may read."""
     found: list[Trial] = []
     for namespace in [each.name async for each in truck.namespaces.list()]:
-        there, within, others = replace(invocation, namespace=namespace), truck.in_namespace(namespace), []
+        there = replace(invocation, namespace=namespace)
+        within = truck.in_namespace(namespace)
+        others = []
         with suppress(PermissionDenied, NamespaceNotFound):
             async for each in _used_resources(within, handler, is_used):
                 if each.in_doubt:
@@ -67,7 +69,8 @@ async def _trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
 
 async def _used_resources(truck: Truck, handler: str, is_used: IsUsed) -> AsyncIterator[Resource]:
     """The node derives their targets again, so that they are spelled like those of the scan."""
-    listing, token = truck.resources.list(page_size=PAGE_ITEMS_MAX), ""
+    listing = truck.resources.list(page_size=PAGE_ITEMS_MAX)
+    token = ""
     while True:
         page = await listing.page(token)
         doomed = [each for each in page.items if not each.kept_by]

@@ -15,7 +15,8 @@ import tomlkit
 from garbagetruck.cli.arguments.lists import is_list_of_words, list_problem
 from garbagetruck.cli.exits import UsageError
 
-HOST_CHARACTERS_MAX, NODE_ID_CHARACTERS_MAX = 253, 64
+HOST_CHARACTERS_MAX = 253
+NODE_ID_CHARACTERS_MAX = 64
 SCRATCH = "scratch"
 """The name of the grant and the namespace for scratch data."""
 _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)*", re.ASCII)

@@ -183,8 +183,11 @@ class Folder(OperatorFolder):
         }
 
     def _files_of(self, host: str) -> dict[str, bytes]:
-        settings, roots, systemd = self._checked_settings(host), self._roots(), self._templates / "systemd"
-        node_id, own_scratch = node_id_of(host), self._roots("tmp") if self.hosts == [host] else []
+        settings = self._checked_settings(host)
+        roots = self._roots()
+        systemd = self._templates / "systemd"
+        node_id = node_id_of(host)
+        own_scratch = self._roots("tmp") if self.hosts == [host] else []
         values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_scratch)}
         texts = self._variables(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
             "node.toml": _NODE_HEADER + tomlkit.dumps(settings),

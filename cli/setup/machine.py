@@ -11,7 +11,8 @@ from garbagetruck.base.addresses import is_loopback, join_address
 from garbagetruck.cli.setup.choices import node_id_of
 from garbagetruck.cli.setup.operator_folder import SetupError
 
-CONFIG_FOLDER, DATA_FOLDER = "/etc/garbagetruck", "/var/lib/garbagetruck"
+CONFIG_FOLDER = "/etc/garbagetruck"
+DATA_FOLDER = "/var/lib/garbagetruck"
 OWN_FOLDERS = (CONFIG_FOLDER, DATA_FOLDER, "/opt/garbagetruck")
 PORTS = {"api": 7601, "http": 7201, "raft": 7301, "peer": 7501}
 """A member's `api` is its port with TLS, so that running clients can learn of new members."""

@@ -168,7 +168,8 @@ class Keeps:
             if not kept.token:
                 return await self._look_up(key, kept)
             if self.latest.get(key) is kept and (token := (await self._send(*key, kept)).message.token):
-                kept.token, kept.lease_id = token, ""
+                kept.token = token
+                kept.lease_id = ""
         except FeatureNotBuilt:
             pass
         except GarbageTruckError as error:

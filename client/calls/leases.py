@@ -59,7 +59,8 @@ Many = list[str] | list[Lease] | list[One] | tuple[One, ...]
 """Several leases, by themselves or by id. (A `Sequence` would let a single string pass for many.)"""
 
 
-logger, grace_logger = logger_of("leases"), logger_of("grace")
+logger = logger_of("leases")
+grace_logger = logger_of("grace")
 
 
 @hiding("attach", "register_anew", "note_release")
@@ -217,13 +218,15 @@ class Leases(ShortTracebacks):
         `timeout` is for each batch of a thousand.
         """
         results: dict[str, float | GarbageTruckError] = {}
-        page_token, is_first = "", True
+        page_token = ""
+        is_first = True
         while page_token or is_first:
             with self._held.renewing(lambda: [each.id for each in self._held.all() if each.holder == holder], ttl):
                 answer = await self._calls.renew_many((), ttl, timeout, holder=holder, page_token=page_token)
             ids = answer.message.lease_ids
             results.update(zip(ids, self._note_renewals(ids, answer, ttl), strict=True))
-            page_token, is_first = answer.message.next_page_token, False
+            page_token = answer.message.next_page_token
+            is_first = False
         return results
 
     @overload
@@ -323,7 +326,8 @@ class Leases(ShortTracebacks):
                 actor=user_at_host() if on_behalf else "",
             )
             released += answer.message.released
-            before, left = left, answer.message.remaining
+            before = left
+            left = answer.message.remaining
             # A batch may have ended only leases whose session was over, which do not count as released.
             if not left or (not answer.message.released and before is not None and left >= before):
                 return released
@@ -522,7 +526,8 @@ class HeldLeases:
     @contextmanager
     def renewing(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
         """Wrap a renewal. If its outcome is unknown, it may have shortened the TTL of these leases."""
-        sent_ns, ttl_ms = self._boottime_ns(), milliseconds(ttl, "ttl_ms")
+        sent_ns = self._boottime_ns()
+        ttl_ms = milliseconds(ttl, "ttl_ms")
         try:
             yield
         except (OutcomeUnknown, asyncio.CancelledError):
@@ -677,7 +682,9 @@ def batches(requests: Sequence[LeaseRequest]) -> Iterator[tuple[int, list[lease_
         item_bytes = item.ByteSize()
         if batch and (len(batch) == BATCH_ITEMS_MAX or size_bytes + item_bytes > BATCH_BYTES_MAX):
             yield start, batch
-            batch, start, size_bytes = [], position, 0
+            batch = []
+            start = position
+            size_bytes = 0
         batch.append(item)
         size_bytes += item_bytes
     if batch:

@@ -58,7 +58,8 @@ _NOT_TEXT = TargetStanding("", Standing.INVALID, "cleanup.parameters: is not val
 async def inspect_targets(
     caller: Caller, given: Sequence[OneCleanup], timeout: float | None, *, names_only: bool
 ) -> Inspection:
-    cleanups, found = cleanups_of(given), Inspection()
+    cleanups = cleanups_of(given)
+    found = Inspection()
     is_text = [_is_text(each) for each in cleanups]
     sent = list(compress(cleanups, is_text))
     while len(found) < len(sent):

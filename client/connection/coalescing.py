@@ -186,7 +186,8 @@ class _Lane:
     def _flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        calls, self._waiting = [each for each in self._waiting if not each.result.done()], []
+        calls = [each for each in self._waiting if not each.result.done()]
+        self._waiting = []
         if calls:
             # Time in which the program blocked its loop does not count: the last call may have only just begun.
             self._start(calls, self._timeout_s - min(self._wait_s_max, self._loop.time() - self._waiting_since))
@@ -239,7 +240,8 @@ class _Lane:
                 call.result.set_result(Reply(result, answer.sent_ns, answer.first_sent_ns))
 
     async def _send_batch(self, calls: list[_Call], within_s: float) -> Reply[Any]:
-        caller, kind = self._caller, self._kind
+        caller = self._caller
+        kind = self._kind
         within_s = await caller.require_level(kind.feature_level, "coalescing", within_s)
         fields = {kind.items_field: [each.item for each in calls], **dict(self._options)}
         make = getattr(lease_pb2, f"Batch{kind.method}Request")

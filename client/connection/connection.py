@@ -453,7 +453,8 @@ class Connection:
 
         It has no timeout, and gRPC's threads connect for it, so it works however long this process stalls.
         """
-        current, endpoint = self._endpoints.current, self._endpoints.with_room_for_stream()
+        current = self._endpoints.current
+        endpoint = self._endpoints.with_room_for_stream()
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata, wait_for_ready=True)
         endpoint.streams.add(call)
         try:
@@ -521,7 +522,8 @@ class Connection:
         deadline = loop.time() + timeout_s
         backoff = CallBackoff(self.world.random)
         errors: dict[str, GarbageTruckError] = {}  # by address, the latest last
-        failures, remaining_s = 0, timeout_s
+        failures = 0
+        remaining_s = timeout_s
         while remaining_s > 0:
             endpoint = self._endpoints.current
             sent_ns = self.world.boottime_ns()
@@ -664,7 +666,8 @@ class Connection:
         endpoint = (avoids_leader and self._endpoints.follower()) or self._endpoints.current
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
         messages = aiter(call)
-        within_s, is_first = first_s_max, True
+        within_s = first_s_max
+        is_first = True
         try:
             while True:
                 async with asyncio.timeout(within_s):

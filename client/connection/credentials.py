@@ -100,7 +100,9 @@ class Credentials:
 
     def reload(self) -> bool:
         """Read the files again. Returns whether those for TLS have changed, which takes new channels."""
-        before, logged, self._problems = self._pem, self._problems, []
+        before = self._pem
+        logged = self._problems
+        self._problems = []
         for read in (self._read_token, self._read_tls):
             try:
                 read()
@@ -124,7 +126,8 @@ class Credentials:
             file = "" if isinstance(self._token, str) or TOKEN_PREFIX in str(self._token) else f" in {self._token}"
             remedy = "use the first line that `garbagetruck access token` prints"
             raise ValueError(f"token: is empty or malformed{file}; {remedy}")
-        self.metadata, self.token_problem = (("authorization", f"Bearer {token}"),), ""
+        self.metadata = (("authorization", f"Bearer {token}"),)
+        self.token_problem = ""
 
     def _read_tls(self) -> None:
         files = self._files or {}

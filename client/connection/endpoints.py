@@ -145,7 +145,8 @@ class Endpoints:
         self._successors: dict[str, Endpoint] = {}
         """Channels with new TLS files that have not connected yet, by address."""
         self._node_ids: dict[str, str] = {}
-        self._term, self._leader_id = (0, 0), ""
+        self._term = (0, 0)
+        self._leader_id = ""
         self._addresses = tuple(addresses)
         self._world = world
         self._endpoints: list[Endpoint] = []

@@ -41,7 +41,8 @@ def not_connected(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bo
     elif "Connection refused" in cause:
         cause = "connection refused"
     elif re.search("resolv|resolution|lookup", cause):
-        cause, advice = "the host name was not found", "check its spelling"
+        cause = "the host name was not found"
+        advice = "check its spelling"
     elif uses_tls:
         advice = "check that this is a TLS port, its authority and host name, and the client's certificate"
     else:
@@ -98,7 +99,9 @@ def error_of_call(error: "grpc.aio.AioRpcError") -> errors.GarbageTruckError:
 
 def error_of_status(status: status_pb2.Status) -> errors.GarbageTruckError:
     """The exception for a status, as a call or one item of a batch has it."""
-    info, retry, bad_request = ErrorInfo(), RetryInfo(), BadRequest()
+    info = ErrorInfo()
+    retry = RetryInfo()
+    bad_request = BadRequest()
     for detail, message in product(status.details, (info, retry, bad_request)):
         with suppress(DecodeError):
             detail.Unpack(message)  # only if it has that type

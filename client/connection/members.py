@@ -63,7 +63,8 @@ class Members:
         self._spawn("", self._follow)
 
     async def close(self) -> None:
-        self.is_started, self._due_s = False, 0.0
+        self.is_started = False
+        self._due_s = 0.0
         if any(self._tasks):  # an address is being asked
             PROCESS.connects_until_s = monotonic_s() + CONNECT_S_MAX
         while self._tasks:
@@ -84,7 +85,8 @@ class Members:
         """Read the members when that is due, or when a connection has changed: its node may have been removed."""
         connected = self._endpoints.connected
         while self._may_learn:
-            before, connected = connected, self._endpoints.connected
+            before = connected
+            connected = self._endpoints.connected
             if connected != before:
                 self._due_s = 0.0
             if self.is_started and asyncio.get_running_loop().time() >= self._due_s:
@@ -109,7 +111,8 @@ class Members:
 
     async def ask(self, endpoint: Endpoint, within_s: float = ASK_S_MAX, *, waits: bool = False) -> bool:
         """Read the members there, and let that decide whether it gets calls. False: do not ask it again soon."""
-        request, metadata = ListMembersRequest(consistency=READ_CONSISTENCY_STALE), self._credentials.metadata
+        request = ListMembersRequest(consistency=READ_CONSISTENCY_STALE)
+        metadata = self._credentials.metadata
         try:
             call = endpoint.stubs.cluster.ListMembers
             answer = await call(request, timeout=grpc_timeout(within_s), metadata=metadata, wait_for_ready=waits)
@@ -130,7 +133,8 @@ class Members:
         return True
 
     def _take(self, answer: ListMembersResponse) -> None:
-        header, members = answer.header, answer.members
+        header = answer.header
+        members = answer.members
         known = self.known if header.cluster_id == self.known.cluster_id else Known()
         position = (header.incarnation, header.applied_index)
         is_grown = sum(each.role == MEMBER_ROLE_VOTER for each in members) >= GROWN_VOTERS_MIN

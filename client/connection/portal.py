@@ -108,7 +108,8 @@ class _Bridge:
         return waiter
 
     def _send(self) -> None:
-        jobs, self._outgoing = self._outgoing, []
+        jobs = self._outgoing
+        self._outgoing = []
         try:
             if jobs:
                 self._thread = self._submit(jobs)
@@ -123,7 +124,8 @@ class _Bridge:
             job.loop.call_soon(self._send_back)
 
     def _send_back(self) -> None:
-        jobs, self._ended = self._ended, []
+        jobs = self._ended
+        self._ended = []
         with suppress(RuntimeError):  # the program's loop was closed
             self._loop.call_soon_threadsafe(self._wake, jobs)
 

@@ -200,7 +200,8 @@ class _Process:
         """Call it under `lock`. Returns whether it was the last one, whose thread has to be stopped."""
         self.portals.discard(portal)
         if not self.portals:
-            self.thread, self._closed_since_fork = None, True
+            self.thread = None
+            self._closed_since_fork = True
         return not self.portals
 
     def wait_for_exits(self) -> None:
@@ -251,7 +252,8 @@ class _Process:
             ctypes = import_module("ctypes")
             # Never freed, not even at exit: gRPC's finalizers would shut down sockets that the parent uses.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
-        self.pid, self._forks = os.getpid(), 0
+        self.pid = os.getpid()
+        self._forks = 0
 
 
 def _green_library() -> str:

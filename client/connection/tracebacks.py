@@ -26,7 +26,8 @@ class _Shortening:
         error.__traceback__ = _of_the_program(traceback)
         earlier = error.__cause__ or error.__context__
         if earlier and earlier.__traceback__ and not _of_the_program(earlier.__traceback__):
-            error.__cause__, error.__context__ = None, earlier
+            error.__cause__ = None
+            error.__context__ = earlier
         while earlier and earlier.__traceback__ and not _of_the_program(earlier.__traceback__):
             earlier.__traceback__ = None  # its frames refer to channels, which keep gRPC's threads running
             earlier = earlier.__cause__ or earlier.__context__
@@ -62,7 +63,8 @@ def _shortened(method: Callable[..., Any]) -> Callable[..., Any]:
 def _of_the_program(traceback: TracebackType | None) -> TracebackType | None:
     if traceback is None:
         return None
-    below, frame = _of_the_program(traceback.tb_next), traceback.tb_frame
+    below = _of_the_program(traceback.tb_next)
+    frame = traceback.tb_frame
     if f"{frame.f_globals.get('__name__')}.".startswith(HIDDEN):
         return below
     return TracebackType(below, frame, traceback.tb_lasti, traceback.tb_lineno)

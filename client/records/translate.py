@@ -133,7 +133,8 @@ def _if_present(name: str) -> Callable[[Any], object]:
 
 def _of_older_node(lease: lease_pb2.Lease) -> str:
     """The kind of a lease that came without one. Of an ended lease, nobody knows whether it was renewed."""
-    is_promised, was_renewed = bool(lease.session_id), lease.renewed_ms > lease.created_ms
+    is_promised = bool(lease.session_id)
+    was_renewed = lease.renewed_ms > lease.created_ms
     kind = of_older_lease(lease.holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)
     return "" if lease.end_reason and kind is LeaseKind.TIMER else kind.value
 

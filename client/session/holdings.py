@@ -167,7 +167,8 @@ class Holdings:
     @on_client_thread
     async def leave(self, tracked: TrackedLease, error: BaseException | None, *, keep_resource: bool) -> None:
         """End a block whose body raised `error`, or completed."""
-        lease, resumes = tracked.lease, self._state.resumes
+        lease = tracked.lease
+        resumes = self._state.resumes
         was_lost = lease.lost.is_set()
         keeps = keep_resource and error is None and not was_lost
         try:

@@ -87,9 +87,11 @@ class LeakedLeases:
             for each in request_ids:
                 del self._acquires[each]
             return
-        refused, clock_ms = item_errors(answer), answer.message.header.clock_ms
+        refused = item_errors(answer)
+        clock_ms = answer.message.header.clock_ms
         for position, request_id in enumerate(request_ids):
-            error, until_ms = refused.get(position), self._acquires[request_id] or clock_ms + REQUEST_AGE_MS_MAX
+            error = refused.get(position)
+            until_ms = self._acquires[request_id] or clock_ms + REQUEST_AGE_MS_MAX
             if isinstance(error, LeaseNotFound) and clock_ms <= until_ms:
                 self._acquires[request_id] = until_ms
             elif is_over(error):

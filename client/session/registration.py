@@ -201,7 +201,8 @@ class Registration:
 
     async def _note_complete(self, incarnation: Incarnation) -> None:
         (former_id, former), self._complete_in = self._complete_in, (self.session_id, incarnation)
-        count, self._unannounced = self._unannounced, 0
+        count = self._unannounced
+        self._unannounced = 0
         is_anew = count > 0 or former_id != self.session_id
         if incarnation.follows(former):
             text = f"in incarnation {incarnation.number} of cluster {incarnation.cluster_id}, which was restored"
@@ -253,7 +254,8 @@ class Registration:
             with suppress(GarbageTruckError, TimeoutError):
                 async with asyncio.timeout(self._state.ttl * FIND_ENDED_SHARE):
                     await self._find_ended(renewal.lease_count, exact=exact)
-        leaked, within_s = self._recovery.leaked, self._state.ttl * RELEASE_UNUSED_SHARE
+        leaked = self._recovery.leaked
+        within_s = self._state.ttl * RELEASE_UNUSED_SHARE
         for tracked in [each for each in self._state.tracked.values() if each.wish is Wish.ABANDON]:
             leaked.lease_ids.append(tracked.lease.id)
             del self._state.tracked[tracked.lease.id]
@@ -325,7 +327,8 @@ class Registration:
 
     async def acquire(self, tracked: TrackedLease, timeout: float | None) -> None:
         """Acquire the lease, which renews the session. Raises as `Truck.acquire`."""
-        session_id, within_s = self.session_id, self._caller.within_s(timeout)
+        session_id = self.session_id
+        within_s = self._caller.within_s(timeout)
         with self._changing():
             try:
                 answer = await self._send_acquire(tracked, timeout)
@@ -352,7 +355,8 @@ class Registration:
     async def _send_acquire(self, tracked: TrackedLease, timeout: float | None) -> Reply[Acquired]:
         """A caller that gave a request id may repeat the call, so its lease is not leaked."""
         recovery = self._recovery
-        item, own_id = item_of(tracked.asked), ""
+        item = item_of(tracked.asked)
+        own_id = ""
         item.session_id = recovery.session_id
         if not tracked.asked.request_id:
             item.request_id = own_id = self._caller.world.new_request_id()
@@ -373,7 +377,8 @@ class Registration:
 
         Raises as `Truck.release`.
         """
-        is_first, tracked.leaving = not tracked.leaving, True
+        is_first = not tracked.leaving
+        tracked.leaving = True
         incarnation = self._caller.connection.incarnation.number
         try:
             with self._changing():
@@ -390,7 +395,8 @@ class Registration:
             raise
         self._note_release(tracked, kept=keep_resource)
         if keep_resource:
-            lease, asked = tracked.lease, tracked.asked
+            lease = tracked.lease
+            asked = tracked.asked
             kept = Kept(self.holder, lease.fencing_token, lease.id, asked.cleanup, asked.ticket, tracked.place)
             self._leases.keeps.note((self._caller.namespace, lease.resource), kept, incarnation)
 
@@ -423,7 +429,8 @@ class Registration:
         return may_be_held and (self._state.resumes or incarnation_of_refusal(error).follows(tracked.incarnation))
 
     async def _recover(self, tracked: TrackedLease, within_s: float) -> None:
-        lease_id, tracked.leaving = tracked.lease.id, False
+        lease_id = tracked.lease.id
+        tracked.leaving = False
         try:
             await self.renew(within_s)
             async with self._lock:  # its release may have been in flight when the others were recovered

@@ -288,7 +288,8 @@ class Session(Openable):
             self._state.take(Step.CLOSE_ENDS)
 
     async def _finish_and_close(self) -> None:
-        is_lost, is_acquiring = self._state.check_loss(), self._holdings.is_acquiring
+        is_lost = self._state.check_loss()
+        is_acquiring = self._holdings.is_acquiring
         self._state.lost.give_back()
         for tracked in self._state.tracked.values():
             if tracked.leaving or tracked.wish is Wish.KEEP:

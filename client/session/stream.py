@@ -56,7 +56,8 @@ class Stream:
         self._answered = asyncio.Event()
         self._opened_s = self._valid_until_s = self._retry_at_s = 0.0
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
-        self._alike_streams, self._lasted_s = 0, 0.0
+        self._alike_streams = 0
+        self._lasted_s = 0.0
         self._warned: set[str] = set()
         self._has_no_room = False
 
@@ -102,7 +103,8 @@ class Stream:
             await asyncio.wait(self._readers)
 
     def _may_open(self) -> bool:
-        connection, state = self._caller.connection, self._state
+        connection = self._caller.connection
+        state = self._state
         if not state.resumes or state.is_over or (connection.feature_level or 0) < STREAMS_LEVEL:
             return False
         return connection.is_open and _now_s() >= self._retry_at_s
@@ -118,7 +120,9 @@ class Stream:
         reader.add_done_callback(self._readers.discard)
 
     async def _read(self, route: object, answered: asyncio.Event, *, expects_failure: bool) -> None:
-        reader, connection, reason = asyncio.current_task(), self._caller.connection, ""
+        reader = asyncio.current_task()
+        connection = self._caller.connection
+        reason = ""
 
         def note(response: AttachSessionResponse) -> None:
             if not answered.is_set():
@@ -142,7 +146,8 @@ class Stream:
         self._route = None
         if self._counting is reader and _now_s() >= self._opened_s + HEALTHY_S_MIN:
             self._backoff.reset()
-            before_s, self._lasted_s = self._lasted_s, _now_s() - self._opened_s
+            before_s = self._lasted_s
+            self._lasted_s = _now_s() - self._opened_s
             self._alike_streams = self._alike_streams + 1 if abs(self._lasted_s - before_s) < ALIKE_S else 1
             if self._alike_streams >= ALIKE_STREAMS_MAX:
                 self._warn(CUT_SHORT)

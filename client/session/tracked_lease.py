@@ -38,7 +38,10 @@ class Event(Enum):
     """The keep was answered, or has failed for good."""
 
 
-HOLD, KEEP, RELEASE, ABANDON = Wish.HOLD, Wish.KEEP, Wish.RELEASE, Wish.ABANDON
+HOLD = Wish.HOLD
+KEEP = Wish.KEEP
+RELEASE = Wish.RELEASE
+ABANDON = Wish.ABANDON
 WISHES: Mapping[Event, Mapping[Wish, Wish]] = {
     Event.ACQUIRE_GIVEN_UP: {HOLD: ABANDON, KEEP: ABANDON, RELEASE: ABANDON},
     Event.RELEASE_ASKED: {KEEP: HOLD, RELEASE: HOLD, ABANDON: HOLD},

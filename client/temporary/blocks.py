@@ -142,7 +142,9 @@ class Temporary(ShortTracebacks, ABC):
     """Set while private scratch is being leased."""
 
     def __init__(self, borrow: Callable[["Temporary"], Leasing], terms: Terms) -> None:
-        self._borrow, self._terms, self._ticket = borrow, terms, ""
+        self._borrow = borrow
+        self._terms = terms
+        self._ticket = ""
         self._held: list[Held] = []
         """The thing is last. Before it are the folders with a link that leads to it."""
         self._scratches: list[Scratch] = []
@@ -592,7 +594,8 @@ class Temporary(ShortTracebacks, ABC):
     async def _enter(self, *, is_async: bool) -> None:
         if hasattr(self, "_leasing"):
             raise RuntimeError("a Temporary can be entered only once; make a new one, or write `garbagetruck.use(it)`")
-        self._leasing, self._is_async = self._borrow(self), is_async
+        self._leasing = self._borrow(self)
+        self._is_async = is_async
         self._leasing.blocks.add(self)
         try:
             await self._begin()
@@ -638,7 +641,8 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _acquire(self, held: Held, resource: str, **fields: Any) -> None:
         def note(session: Session, block: Block) -> None:
-            self._session, held.block = session, block
+            self._session = session
+            held.block = block
 
         asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._labels, **fields)
         await self._run(self._leasing.acquire(asked, seconds(self._terms.ttl, "ttl"), note))
@@ -665,7 +669,8 @@ class Temporary(ShortTracebacks, ABC):
         return [each for each in left if each.leave()]
 
     async def _end_leases(self, error: BaseException | None) -> None:
-        was_open, self._is_open = self._is_open, False
+        was_open = self._is_open
+        self._is_open = False
         _unlock(self._held, error)
         connection = self._leasing.caller.connection
         if not (was_open and connection.is_open):
@@ -686,14 +691,16 @@ class Temporary(ShortTracebacks, ABC):
 
     def _ending(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
         """What the calls leave to do before the leases end."""
-        find, problem = self._calls.find, self._not_awaited()
+        find = self._calls.find
+        problem = self._not_awaited()
         if not problem and find(Stage.RUNNING, "keep_as"):
             problem = f"keep_as() has not finished, so nothing protects {self}; await it in the block"
         is_due = error is None and self._takes_over and not find(Stage.DONE, "end_ticket")
         if is_due and find(Stage.FAILED):
             logger.warning("the ticket of %s %s", self, STAYS_OPEN)
         is_due = (is_due and not find(Stage.FAILED)) or bool(error is None and find(Stage.OPEN, "end_ticket"))
-        keeps, ends_ticket = find(Stage.OPEN, "keep"), is_due and not self._calls.unsettled()
+        keeps = find(Stage.OPEN, "keep")
+        ends_ticket = is_due and not self._calls.unsettled()
 
         async def end() -> None:
             if keeps:
@@ -759,7 +766,8 @@ class New(Temporary):
         self._fallback = fallback
         self._folder = (os.environ.get("GARBAGETRUCK_DIR") or None) if folder is None else folder
         self._affixes = (_affix("prefix", prefix), _affix("suffix", suffix))
-        self._mode, self._is_folder = mode, is_folder
+        self._mode = mode
+        self._is_folder = is_folder
 
     @override
     async def _begin(self) -> None:
@@ -824,13 +832,15 @@ class New(Temporary):
         self._leasing.remember(key, folder)
 
     async def _make(self, folder: Folder) -> None:
-        found, access = folder.found, self._leasing.caller.connection.access
+        found = folder.found
+        access = self._leasing.caller.connection.access
         if problem := places.cleaner_problem(found, for_folders=self._is_folder, owner=folder.owner, access=access):
             raise invalid("dir", problem)
         if self._fallback:
             scratch.check_folder(found.place.root)
         name = self._draw_name() + ("/" if found.name_parameter == "prefix" else "")
-        parameters, place = dict(found.cleanup.parameters), Place()
+        parameters = dict(found.cleanup.parameters)
+        place = Place()
         place.CopyFrom(found.place)
         place.path = parameters[found.name_parameter] = parameters[found.name_parameter] + name
         cleanup = Cleanup(found.cleanup.handler, **parameters)
@@ -848,7 +858,8 @@ class Existing(Temporary):
         self, borrow: Callable[[Temporary], Leasing], terms: Terms, named: object, *, takes_over: bool
     ) -> None:
         super().__init__(borrow, terms)
-        self._location, self._takes_over = str(named) if isinstance(named, Temporary) else named, takes_over
+        self._location = str(named) if isinstance(named, Temporary) else named
+        self._takes_over = takes_over
         text = named.decode(errors="replace") if isinstance(named, bytes) else named  # as queues deliver it
         text = str(text) if isinstance(text, Path) and not takes_over else text
         if isinstance(text, str) and (takes_over or is_ticket(text)):
@@ -887,7 +898,8 @@ class Existing(Temporary):
 
     async def _lease_owner(self, asked: Place | None) -> None:
         """Lease the owner of a place, or of the ticket's thing, if it has one."""
-        passed, asked = len(self._held), asked and await self._in_known_root(asked)
+        passed = len(self._held)
+        asked = asked and await self._in_known_root(asked)
         for looks_left in reversed(range(LOOK_UPS_MAX)):
             was_missing = asked is not None and places.is_missing(asked)  # what appears later may have an owner
             found = await self._run(self._leasing.find_owner(asked, self._ticket))

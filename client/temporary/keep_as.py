@@ -44,11 +44,13 @@ class KeepAs:
     note_rename: Callable[[], None]
 
     async def run(self) -> None:
-        source, destination = places.path_of(self.source), places.path_of(self.destination)
+        source = places.path_of(self.source)
+        destination = places.path_of(self.destination)
         is_folder = stat.S_ISDIR(kind := source.stat().st_mode)
         if not (is_folder or stat.S_ISREG(kind)):
             raise invalid("keep_as", f"{source} is neither a file nor a folder; write its content into a temp_file")
-        is_near, root = results.is_on_same_mount(source, destination), self.destination.root
+        is_near = results.is_on_same_mount(source, destination)
+        root = self.destination.root
         if not is_near and (is_folder or not (root and _is_near(root, destination))):
             raise results.other_mount(source, destination)
         results.check_destination(destination, is_folder=is_folder)
@@ -88,7 +90,8 @@ class KeepAs:
         The default is first, or the `far_root` of another mount. The copy's resource outlasts its rename, so in the
         destination's own folder it would block an erasure of that.
         """
-        destination, problems = places.path_of(self.destination), []
+        destination = places.path_of(self.destination)
+        problems = []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
         for folder in dict.fromkeys((far_root, *(str(each) for each in in_roots if each))):
             if (known := folder or os.environ.get("GARBAGETRUCK_DIR")) and not _is_near(known, destination):

@@ -116,7 +116,8 @@ class Leasing:
         The wait for a turn does not count while the calls ahead are answered. One with a `timeout` goes at once.
         """
         loop = asyncio.get_running_loop()
-        began_s, waits = loop.time(), timeout is None and self._turns.locked()
+        began_s = loop.time()
+        waits = timeout is None and self._turns.locked()
         async with self._turns if timeout is None else nullcontext():
             if waits and loop.time() - max(began_s, self._answered_s) > self.caller.timeout_s / 2:
                 raise Unavailable("the calls ahead of this one got no answer, so it was not sent")

@@ -119,7 +119,8 @@ def refreshed(place: Place) -> Place:
 
 def spelled_like(place: Place, typed: Path) -> Place:
     """The place with its root as the program has typed it, so that a keep is named as the program knows it."""
-    named, root = copy(place), str(typed).removesuffix(f"/{place.path}")
+    named = copy(place)
+    root = str(typed).removesuffix(f"/{place.path}")
     if place.root and root != str(typed) and os.path.realpath(root) == place.root:
         named.root = root
     return named
@@ -131,7 +132,8 @@ def _below_marks(path: Path) -> Place:
         host = _mark(root, HOST_FILE)
         root_id = "" if host else _mark(root, ID_FILE)  # in a worker's root, any user may have made that file
         if root_id or host:
-            below, handler = "/".join(path.relative_to(root).parts), _mark(root, HANDLER_FILE)
+            below = "/".join(path.relative_to(root).parts)
+            handler = _mark(root, HANDLER_FILE)
             return build_message("", Place, root=root, path=below, root_id=root_id, host=host, handler=handler)
     return build_message("", Place, path=str(path))
 
@@ -282,18 +284,22 @@ def cleaner_problem(
 
     `access` is as `Connection.access`.
     """
-    place, choices = folder.place, f"your roots are: {folder.choices}"
+    place = folder.place
+    choices = f"your roots are: {folder.choices}"
     if is_in_bucket(place):
         return ""
-    root, wanted = Path(place.root), path_of(place)
+    root = Path(place.root)
+    wanted = path_of(place)
     present = nearest(wanted) if place.path else root
     if present != root and (problem := _detour(root, present)):
         return f"{problem}; {choices}"
     if place.host:
         worker = Path(root, HANDLER_FILE).stat()
-        uid, gids = worker.st_uid, [worker.st_gid]
+        uid = worker.st_uid
+        gids = [worker.st_gid]
     else:
-        uid, gids = folder.cleaner_uid, list(folder.cleaner_gids)
+        uid = folder.cleaner_uid
+        gids = list(folder.cleaner_gids)
     if not hasattr(os, "geteuid") or uid in (0, owner := os.geteuid() if owner is None else owner):
         return ""
     cleaner = f"user {uid}, who cleans {root},"
@@ -314,7 +320,8 @@ def _remedy(choices: str, endpoints: str, has_credentials: bool) -> str:
         root = next(filter(_is_for_any_user, (f"/var/scratch{each or ''}" for each in count())))
         return f"run `sudo systemctl enable --now garbagetruck-worker@var-{Path(root).name}`, and use the folder {root}"
     root, beside = f"/var/tmp/garbagetruck-{os.geteuid()}", Path(sys.executable).with_name("garbagetruck")  # noqa: S108
-    program, handler = str(beside) if beside.exists() else beside.name, "host" if "host" in handlers else handlers[0]
+    program = str(beside) if beside.exists() else beside.name
+    handler = "host" if "host" in handlers else handlers[0]
     worker = shlex.join([program, "worker", handler, "--root", root, "--endpoints", endpoints])
     remedy = f"keep `install -d -m 700 {root} && {worker}` running, and use the folder {root}"
     lack = f"This host lacks {' and '.join(missing) or 'a unit for that handler'}"
@@ -346,7 +353,8 @@ def _detour(root: Path, folder: Path) -> str:
 def _closed_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, is_new: bool) -> str:
     """The folder that keeps a user from deleting in `last`, or in a new folder with its group and mode."""
     for folder in (last, *last.parents[: len(last.parts) - len(root.parts)]):
-        found, is_last = folder.stat(), folder == last
+        found = folder.stat()
+        is_last = folder == last
         if found.st_uid == uid and not (is_last and is_new):
             continue
         granted = found.st_mode >> 3 if found.st_gid in gids else found.st_mode

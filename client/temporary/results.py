@@ -79,7 +79,8 @@ def descriptors_writing(thing: Path) -> Iterator[tuple[int, str] | None]:
 
 def drawn_behind_links(thing: Path, stays: bool) -> dict[Path, Path]:
     """The names of temporary things that its links need, each with such a link. A rename takes its own name away."""
-    real, found = thing.parent.resolve() / thing.name, {}
+    real = thing.parent.resolve() / thing.name
+    found = {}
     for link, mode in islice(_within(real), LOOK_ENTRIES_MAX if stays else None):
         for step in steps_of(Path(link.name), link.parent) if stat.S_ISLNK(mode) else ():
             if DRAWN_NAME.search(step.name) and real not in step.parents and not (stays and real.is_relative_to(step)):
@@ -95,8 +96,11 @@ def copy(source: Path, into: BinaryIO) -> None:
 
 def prepare(result: Path, source: Path, destination: Path, mode: int | None) -> None:
     """Give the result the owner, group and mode that it has to have at the destination, and write it to the disk."""
-    own, like, parent = result.stat(), source.stat(), places.nearest(destination.parent).stat()
-    is_folder, uid = stat.S_ISDIR(own.st_mode), like.st_uid
+    own = result.stat()
+    like = source.stat()
+    parent = places.nearest(destination.parent).stat()
+    is_folder = stat.S_ISDIR(own.st_mode)
+    uid = like.st_uid
     gid = (parent if parent.st_mode & stat.S_ISGID else like if own.st_uid == 0 else own).st_gid
     try:
         replaced = destination.stat()
@@ -142,7 +146,8 @@ def _umask() -> int:
 
 def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
     """Rename it, and make missing parents. Returns the folders that have to be synced."""
-    present, mode = places.nearest(destination.parent), result.stat().st_mode
+    present = places.nearest(destination.parent)
+    mode = result.stat().st_mode
     if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder
         raise _taken(destination)
     if is_read_only := stat.S_ISDIR(mode) and not mode & stat.S_IWUSR:  # such a folder cannot get another parent

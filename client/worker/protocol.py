@@ -104,7 +104,8 @@ async def work(client: Connection, offer: Offer) -> None:
 @contextmanager
 def _closing_first(client: Connection, leaving: asyncio.Event) -> Iterator[None]:
     """Make closing the client set `leaving`, and wait for the body."""
-    loop, ended = asyncio.get_running_loop(), Future[None]()
+    loop = asyncio.get_running_loop()
+    ended = Future[None]()
     ended.set_running_or_notify_cancel()
 
     async def close() -> None:
@@ -182,7 +183,8 @@ class _Slots:
         return bool(self._waiting)
 
     def _watch(self) -> None:
-        loop, self._timer = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        self._timer = None
         if self._waiting and (until_s := self._waiting[0][0]) > loop.time():
             self._timer = loop.call_at(until_s, self._watch)
             return
@@ -290,7 +292,8 @@ class _Worker:
         if self._root is not None:
             self._host = await self._threads.run(partial(ensure_host_id, self._root))
             self._machine = await self._threads.run(partial(machine_of, self._root))
-        world, accepted = self._connection.world, False
+        world = self._connection.world
+        accepted = False
         trouble = _Trouble(self._offer.handler, lambda: world.boottime_ns() / NS_PER_S)
         backoff = CallBackoff(world.random)
         while True:

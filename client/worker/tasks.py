@@ -133,7 +133,8 @@ class Task:
         """
         outcome = worker_pb2.TASK_OUTCOME_FAILED if retry else worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY
         answer = _answer(outcome, why, again_in)
-        answer.of_target, answer.untouched = of_target, untouched
+        answer.of_target = of_target
+        answer.untouched = untouched
         self.answer = answer
 
 
@@ -273,7 +274,9 @@ async def _awaited(result: Awaitable[object], task: Task) -> object:
     if not task.may_proceed() and inspect.iscoroutine(result):
         result.close()
         raise TimeoutError("the deadline passed before the function's coroutine could start")
-    loop, limit, found = asyncio.get_running_loop(), asyncio.timeout(task.remaining), None
+    loop = asyncio.get_running_loop()
+    limit = asyncio.timeout(task.remaining)
+    found = None
     timer: asyncio.TimerHandle
 
     def check_clock() -> None:

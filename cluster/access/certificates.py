@@ -116,7 +116,8 @@ def _why_unusable(found: Certificates, _period: int) -> str:
     from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, why_handshake_fails
 
     shown = read_certificates(found.chain)
-    leaf, path = shown[0], path_of(shown, read_certificates(found.client_authority))
+    leaf = shown[0]
+    path = path_of(shown, read_certificates(found.client_authority))
     hosts = [str(each.value) for each in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
     try:
         extensions = [each.value for each in leaf.extensions]

@@ -78,7 +78,8 @@ def issuers_among(shown: list["Certificate"], trusted: list["Certificate"]) -> l
 
 
 def link_of(certificate: "Certificate", *, is_trusted: bool = False) -> Link:
-    begins_s, expires_s = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+    begins_s = certificate.not_valid_before_utc.timestamp()
+    expires_s = certificate.not_valid_after_utc.timestamp()
     return Link(certificate.subject.rfc4514_string(), int(begins_s * 1_000), int(expires_s * 1_000), is_trusted)
 
 

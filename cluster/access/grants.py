@@ -22,7 +22,11 @@ from garbagetruck.base.reading import TOML_BYTES_MAX, TextError, check_size, dec
 from garbagetruck.cluster.machine.model import worker_prefix
 from garbagetruck.cluster.machine.validation import NAMESPACE_FORM
 
-READ, LEASE, WORK, OPERATE, ADMIN = "read", "lease", "work", "operate", "admin"
+READ = "read"
+LEASE = "lease"
+WORK = "work"
+OPERATE = "operate"
+ADMIN = "admin"
 ROLES: Mapping[str, tuple[str, ...]] = {
     "monitor": (),
     "viewer": (READ,),
@@ -243,7 +247,8 @@ def _grant(name: str, table: object) -> Grant:
     for key in _REQUIRED:
         if key not in table:
             raise GrantsError(f"{name}.{key}: is missing; every grant needs {', '.join(_REQUIRED)}")
-    role, rate = table["role"], table.get("requests_per_second", REQUESTS_PER_SECOND)
+    role = table["role"]
+    rate = table.get("requests_per_second", REQUESTS_PER_SECOND)
     if not isinstance(role, str) or role not in ROLES:
         raise GrantsError(f"{name}.role: must be one of {', '.join(ROLES)}")
     if type(rate) is not int or not 0 < rate < 2**31:
@@ -275,7 +280,8 @@ def _proof(place: str, entry: object) -> tuple[str, int]:
         if entry.keys() != {"proof", "expires"} or not isinstance(expires, date):
             raise GrantsError(f'{place}: write {{ proof = "sha256:…", expires = 2030-06-30 }}, the date without quotes')
         moment = expires if isinstance(expires, datetime) else datetime.combine(expires, time())
-        entry, expires_ms = entry["proof"], max(1, int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000))
+        entry = entry["proof"]
+        expires_ms = max(1, int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000))
     if isinstance(entry, str) and _CASELESS_PROOF.fullmatch(entry.lower()):
         return entry.lower(), expires_ms
     if isinstance(entry, str) and _URI.fullmatch(entry):

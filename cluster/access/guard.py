@@ -121,11 +121,14 @@ class Access:
         `last_authority` is where the node keeps a copy of the clients' authorities in force, and `history` where it
         remembers earlier grants and authorities.
         """
-        self.mode, self.tls, self.wall_ms = Mode(mode), tls, wall_ms
+        self.mode = Mode(mode)
+        self.tls = tls
+        self.wall_ms = wall_ms
         self.looks_at_callers = self.mode is not Mode.OFF or tls is not None
         self.grants = Grants({}, {}, "")
         self.certificates: Certificates | None = None
-        self._path, self._last_authority = grants, last_authority
+        self._path = grants
+        self._last_authority = last_authority
         self.history = History(history)
         self._authority_removed_ms = 0
         self._lapsed = frozenset[str]()
@@ -271,7 +274,8 @@ class Access:
         grants = spellings.applied(grants)
         proofs = grants.by_proof.items()
         self._lasting = {Credentials(proof): Caller(each.grant) for proof, each in proofs if not each.expires_ms}
-        self.grants, self._spellings = grants, spellings
+        self.grants = grants
+        self._spellings = spellings
 
     def warnings_of(self, grants: Grants) -> list[str]:
         """Which entries of these grants would allow nothing here."""
@@ -285,7 +289,8 @@ class Access:
         self._warned = (grants, warnings)
 
     def _take_certificates(self, tls: ApiTls) -> str:
-        before, now_ms = self.certificates, self.wall_ms()
+        before = self.certificates
+        now_ms = self.wall_ms()
         try:
             found = load_certificates(tls)
             if problem := found.why_invalid(tls, now_ms):
@@ -349,7 +354,8 @@ class Access:
         proofs = certificate.proofs
         by_proof = self.grants.by_proof
         if credentials.token_proof:
-            kind, proofs = "token", (credentials.token_proof,)
+            kind = "token"
+            proofs = (credentials.token_proof,)
         found = [by_proof[each] for each in proofs if each in by_proof]
         if not credentials.token_proof and not credentials.certificate:
             problem = "the call has neither a token nor a client certificate"
@@ -383,13 +389,15 @@ class Access:
         if not ends_ms:
             return Caller(grant)
         kind = kind if ends_ms == proof_ms else "certificate"
-        now_ms, name = self.wall_ms(), f'a {kind} of grant "{grant.name}"'
+        now_ms = self.wall_ms()
+        name = f'a {kind} of grant "{grant.name}"'
         problem = f"{name} has expired; replace it" if now_ms >= ends_ms else ""
         return Caller(grant if now_ms < ends_ms + LATE_RENEWALS_MS else NOBODY, problem, ends_ms, certificate_ms)
 
     def take_request(self, grant: Grant) -> bool:
         """Whether the grant's rate allows one more request. It may use one second's worth at once."""
-        rate, now_ms = grant.requests_per_second, self.wall_ms()
+        rate = grant.requests_per_second
+        now_ms = self.wall_ms()
         left, at_ms = self._buckets.get(grant.name, (rate, now_ms))
         left = min(rate, left + max(0, now_ms - at_ms) * rate / 1_000)
         self._buckets[grant.name] = (left - 1 if left >= 1 else left, now_ms)

@@ -83,7 +83,8 @@ class History:
         by_proof = defaultdict(list)
         for proof, grant, _ in grants:
             by_proof[proof].append(grant)
-        self._known, self._by_proof = _File(grants, self._known.authorities), by_proof
+        self._known = _File(grants, self._known.authorities)
+        self._by_proof = by_proof
 
     def grants_of(self, proofs: Iterable[str]) -> list[Grant]:
         """The namespaces and holders that these proofs give, or gave."""

@@ -23,10 +23,12 @@ from garbagetruck.base.files import PRIVATE, create_file, replacing
 from garbagetruck.base.reading import read_pem
 
 TRUST_DOMAIN = "garbagetruck.local"
-NODE_AUTHORITY, API_AUTHORITY = "ca", "api-ca"
+NODE_AUTHORITY = "ca"
+API_AUTHORITY = "api-ca"
 AUTHORITY_DAYS = 3_650
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
-_SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+_SERVER = ExtendedKeyUsageOID.SERVER_AUTH
+_CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
 _CLOCK_SKEW = dt.timedelta(hours=1)
 """A certificate is valid from a little before it was made: clocks of machines differ."""
 
@@ -199,7 +201,8 @@ def read_certificate(path: Path) -> x509.Certificate:
 
 def read(folder: Path, name: str) -> Signed:
     """Read `NAME.pem` and `NAME.key`. Raises OSError, ValueError."""
-    certificate, key = folder / f"{name}.pem", folder / f"{name}.key"
+    certificate = folder / f"{name}.pem"
+    key = folder / f"{name}.key"
     private = serialization.load_pem_private_key(read_pem(key), password=None)
     if not isinstance(private, ec.EllipticCurvePrivateKey):
         raise ValueError(f"{key} was not made by this command")  # noqa: TRY004  # a file, not an argument

@@ -23,7 +23,8 @@ from garbagetruck.cluster.machine.model import StoreRecord
 
 LINKS_MAX = 40
 """As in Linux."""
-_FILE, _FILE_URL = "file:", "file:///"
+_FILE = "file:"
+_FILE_URL = "file:///"
 UNMATCHED = "matches no store of the grant's handlers; compare it with their names, roots and buckets"
 
 
@@ -61,7 +62,8 @@ class Spellings:
         return Grants(by_name, by_proof, grants.digest)
 
     def _applied(self, grant: Grant) -> Grant:
-        spelled, explained = list[str](), list[str]()
+        spelled = list[str]()
+        explained = list[str]()
         for entry in grant.cleanups:
             targets, problem = self._meaning(grant, entry)
             spelled += targets
@@ -136,7 +138,8 @@ def _target(entry: str, path: str, store: StoreRecord) -> str:
 
 def _after_first_link(path: str) -> str | None:
     """The path with its first link resolved; None if it has none, and "" if that cannot be trusted."""
-    parts, is_safe = path.split("/"), True
+    parts = path.split("/")
+    is_safe = True
     with suppress(OSError, ValueError):
         for end in range(1, len(parts) + 1):
             here = "/".join(parts[:end]) or "/"

@@ -81,7 +81,8 @@ def passes_limits(call: Call, request: Any) -> bool:
 
     Such a request only takes back what expired, or receives the thing of an open ticket.
     """
-    machine, namespace = call.node.machine, getattr(request, "namespace", "") or DEFAULT_NAMESPACE
+    machine = call.node.machine
+    namespace = getattr(request, "namespace", "") or DEFAULT_NAMESPACE
 
     def is_admitted(ticket: str, resource: str | None = None, session_id: str = "") -> bool:
         return bool(ticket) and machine.ticket_admits(namespace, tickets.lease_id_of(ticket), resource, session_id)
@@ -155,7 +156,8 @@ def _acquiring(call: Call, items: Sequence[Any]) -> NoteRefusal:
 
 
 def is_lost_keep(call: Call, request: temporary_pb2.KeepRequest) -> bool:
-    key, token = (call.namespace, request.resource), request.earlier_token
+    key = (call.namespace, request.resource)
+    token = request.earlier_token
     return token > 0 and call.node.machine.backup_lacked(token, request.earlier_lease_id, key)
 
 
@@ -192,7 +194,8 @@ def _ids(request: Any, field: str) -> tuple[str, ...]:
 
 def sign_of_life(call: Call, owns: Owns | None = None, /, **named: Any) -> asyncio.Event:
     """A call that leaves a sign either renews or keeps."""
-    grant, keep = call.rights.caller.grant.name, not call.rights.right.renews
+    grant = call.rights.caller.grant.name
+    keep = not call.rights.right.renews
     if not keep and "lease_ids" in named:
         named["lease_ids"] = tuple(each for each in named["lease_ids"] if not _is_ticket(call, each))
     return call.node.signs.add(NoteRefusal(0, call.namespace, grant, keep=keep, **named), owns)
@@ -214,7 +217,8 @@ async def recorded(call: Call, sign: asyncio.Event) -> None:
 
 def completed(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
     """The cleanup with its canonical target. An error tells only what the caller may know of the handlers."""
-    handler, parameters = spec.handler, spec.parameters
+    handler = spec.handler
+    parameters = spec.parameters
     check_count("cleanup.parameters", parameters, PARAMETERS_MAX)
     try:
         return call.node.cleanups.complete(handler, {key: parameters[key] for key in parameters})
@@ -260,7 +264,8 @@ async def denied_renewals(call: Call, field: str, ids: tuple[str, ...]) -> dict[
 
 def denied_releases(call: Call, ids: tuple[str, ...], positions: list[int]) -> dict[int, Refused]:
     """Of other holders' leases at `positions`, the refusals of those that the caller may not operate."""
-    grant, machine = call.rights.grant, call.node.machine
+    grant = call.rights.grant
+    machine = call.node.machine
     operates = grant.can(OPERATE) and not call.rights.caller.problem
 
     def may_operate(lease_id: str) -> bool:
@@ -352,9 +357,11 @@ def _proofs(grants: Grants) -> defaultdict[str, dict[str, int]]:
 
 
 def _changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
-    old_proofs, new_proofs = _proofs(old), _proofs(new)
+    old_proofs = _proofs(old)
+    new_proofs = _proofs(new)
     for name in sorted({*old.by_name, *new.by_name}):
-        before, after = old.by_name.get(name), new.by_name.get(name)
+        before = old.by_name.get(name)
+        after = new.by_name.get(name)
         if before is None or after is None:
             yield name, f"{name} {'is new' if before is None else 'goes'}"
             continue
@@ -378,7 +385,8 @@ def _setting(grant: Grant, key: str) -> object:
 
 async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Counter[str]], dict[str, set[int]]]:
     """By present grant: the leases of each holder that `new` would refuse, and the generations of their resources."""
-    machine, now_ms = (await call.read()).machine, call.node.access.wall_ms()
+    machine = (await call.read()).machine
+    now_ms = call.node.access.wall_ms()
 
     def renewing(grants: Grants, namespace: str, holder: str) -> dict[str, Grant]:
         """By proof. An admin that may use every name does not stand in for the holder's own grant."""
@@ -394,7 +402,8 @@ async def _stranded(call: Call, old: Grants, new: Grants) -> tuple[dict[str, Cou
 
     @cache
     def loser(namespace: str, holder: str) -> str | None:
-        before, after = renewing(old, namespace, holder), renewing(new, namespace, holder)
+        before = renewing(old, namespace, holder)
+        after = renewing(new, namespace, holder)
         if not before:
             return None if after else ""
         return None if before.keys() & after.keys() else min(grant.name for grant in before.values())

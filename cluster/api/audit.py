@@ -31,7 +31,8 @@ CANCELLED = object()
 ITEMS_MAX, CHARACTERS_MAX = 10, 512
 """A longer list or text is cut."""
 LEFT_OUT = re.compile(r"request_id|ticket|secret|token|labels|parameters|cleanups")
-DENIED, UNKNOWN = ("PERMISSION_DENIED", "UNAUTHENTICATED"), ("OUTCOME_UNKNOWN", "INTERNAL")
+DENIED = ("PERMISSION_DENIED", "UNAUTHENTICATED")
+UNKNOWN = ("OUTCOME_UNKNOWN", "INTERNAL")
 
 _log = structlog.wrap_logger(
     None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO), logger_factory_args=(__name__,)

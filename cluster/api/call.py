@@ -167,7 +167,8 @@ class Call:
         self.restart_timeout()
 
     def restart_timeout(self) -> None:
-        limits, remaining_s = self.node.limits, self._remaining_s()
+        limits = self.node.limits
+        remaining_s = self._remaining_s()
         if remaining_s is None:
             timeout_s = limits.timeout_ms / 1_000
         else:
@@ -220,7 +221,8 @@ class Call:
         A new namespace may not have reached this node, so a miss is confirmed by a linearizable read. A node that has
         applied nothing yet also reads, because even an empty machine has the default namespace.
         """
-        name, machine = self.namespace, self.node.machine
+        name = self.namespace
+        machine = self.node.machine
         if machine.cluster_id and machine.namespace(name) is not None:
             return
         if (await self.read()).machine.namespace(name) is None:

@@ -144,7 +144,9 @@ async def settle(call: Call, request: cleanup_pb2.SettleRequest) -> cleanup_pb2.
 
 async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> cleanup_pb2.BatchSettleResponse:
     call.check_items("items", len(request.items))
-    namespace, verdict, entered_ms = (call.namespace, _verdict(request.verdict), call.entered_ms)
+    namespace = call.namespace
+    verdict = _verdict(request.verdict)
+    entered_ms = call.entered_ms
     operations = [
         SettleCleanup(
             entered_ms,
@@ -262,7 +264,8 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
     await call.require_namespace()
     missing = await find_missing_handlers(call)
     view = await call.read_in_turn(request.consistency)
-    machine, until_ms = view.machine, view.clock_ms + request.within_ms
+    machine = view.machine
+    until_ms = view.clock_ms + request.within_ms
 
     def is_coming(resource: Resource) -> bool:
         if not (call.rights.sees(resource.namespace, resource.name) and machine.will_be_cleaned(resource)):
@@ -296,8 +299,10 @@ def _pending_page(
     after: int,
     size: int,
 ) -> Page[Resource]:
-    machine, since_ms = view.machine, view.clock_ms - request.orphaned_for_ms
-    chosen, error = _chooser(call, request, machine), request.error_contains.casefold()
+    machine = view.machine
+    since_ms = view.clock_ms - request.orphaned_for_ms
+    chosen = _chooser(call, request, machine)
+    error = request.error_contains.casefold()
 
     def is_listed(resource: Resource) -> bool:
         fits = chosen(resource) and error in resource.last_error.casefold() and resource.orphaned_ms <= since_ms
@@ -404,11 +409,9 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
 async def _done_page(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries, after: int, size: int
 ) -> tuple[list[cleanup_pb2.Cleanup], int]:
-    chosen, since_ms, until_ms = (
-        _chooser(call, request, machine),
-        request.since_wall_ms,
-        request.until_wall_ms or WALL_MS_MAX,
-    )
+    chosen = _chooser(call, request, machine)
+    since_ms = request.since_wall_ms
+    until_ms = request.until_wall_ms or WALL_MS_MAX
 
     def is_listed(cleaned: Tombstone) -> bool:
         if not chosen(cleaned):
@@ -416,7 +419,8 @@ async def _done_page(
         wall_ms = machine.time_of_day(cleaned.cleaned_ms)
         return not wall_ms or since_ms <= wall_ms <= until_ms
 
-    find, message_of = partial(machine.deletions, is_listed), partial(translate.done_message, machine=machine)
+    find = partial(machine.deletions, is_listed)
+    message_of = partial(translate.done_message, machine=machine)
     return await pages.read(call, "", find, message_of, lambda each: each.number, after=after, size=size)
 
 
@@ -424,8 +428,12 @@ def _chooser(
     call: Call, request: cleanup_pb2.ListCleanupsRequest, machine: Queries
 ) -> Callable[[Resource | Tombstone], bool]:
     """The filters that apply to cleanups in every state."""
-    namespace, name, prefix, handler = namespace_or_all(request), request.resource, request.name_prefix, request.handler
-    target, outcomes = searchable(call.node.cleanups.search_spelling(request.target)), frozenset(request.outcomes)
+    namespace = namespace_or_all(request)
+    name = request.resource
+    prefix = request.name_prefix
+    handler = request.handler
+    target = searchable(call.node.cleanups.search_spelling(request.target))
+    outcomes = frozenset(request.outcomes)
 
     def chosen(each: Resource | Tombstone) -> bool:
         return (

@@ -113,7 +113,8 @@ async def create_snapshot(call: Call, request: cluster_pb2.CreateSnapshotRequest
 
 
 async def list_snapshots(call: Call, request: cluster_pb2.ListSnapshotsRequest) -> cluster_pb2.ListSnapshotsResponse:
-    size, after = page_size(request.page_size), page_after_name(request, request.page_token)
+    size = page_size(request.page_size)
+    after = page_after_name(request, request.page_token)
     try:
         async with asyncio.timeout_at(call.deadline):
             found = await call.node.snapshots.list()

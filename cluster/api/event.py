@@ -16,7 +16,8 @@ class EncodedResponse:
     """A `WatchResponse` whose events are encoded already. Protobuf reads concatenated messages as one."""
 
     def __init__(self, events: bytes, next_index: int) -> None:
-        self._events, self._rest = events, event_pb2.WatchResponse(next_index=next_index)
+        self._events = events
+        self._rest = event_pb2.WatchResponse(next_index=next_index)
         self.header = self._rest.header
 
     def SerializeToString(self) -> bytes:  # noqa: N802 - protobuf's name
@@ -25,7 +26,10 @@ class EncodedResponse:
 
 async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[EncodedResponse]:
     """A watch keeps only an index between responses. A reader that falls behind the ring of events gets an error."""
-    wanted, namespace, rights, feed = _filter(call, request), namespace_or_all(request), call.rights, call.node.feed
+    wanted = _filter(call, request)
+    namespace = namespace_or_all(request)
+    rights = call.rights
+    feed = call.node.feed
     if namespace:
         await call.require_namespace()
     elif not call.node.machine.cluster_id:  # for an empty node, "from now on" would mean from the first event
@@ -56,8 +60,10 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
 
 
 async def list_events(call: Call, request: event_pb2.ListEventsRequest) -> event_pb2.ListEventsResponse:
-    size, before = pages.page_size(request.page_size), pages.page_after(request, request.page_token)
-    wanted, actor = _filter(call, request), request.actor
+    size = pages.page_size(request.page_size)
+    before = pages.page_after(request, request.page_token)
+    wanted = _filter(call, request)
+    actor = request.actor
     await call.require_namespace()
     machine = (await call.read_in_turn(request.consistency)).machine
     events, before = await pages.read(
@@ -73,7 +79,9 @@ async def list_events(call: Call, request: event_pb2.ListEventsRequest) -> event
 
 
 def _filter(call: Call, request: event_pb2.WatchRequest | event_pb2.ListEventsRequest) -> Callable[[Event], bool]:
-    types, namespace, resource = translate.event_types(request.types), namespace_or_all(request), request.resource
+    types = translate.event_types(request.types)
+    namespace = namespace_or_all(request)
+    resource = request.resource
     return lambda each: (
         namespace in ("", each.namespace)
         and resource in ("", each.resource)

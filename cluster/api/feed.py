@@ -42,7 +42,8 @@ class EventFeed:
     """Runs on the node's main loop. It has a task only while there are watches."""
 
     def __init__(self, gateway: Gateway, machine: Machine) -> None:
-        self._gateway, self._machine = gateway, machine
+        self._gateway = gateway
+        self._machine = machine
         self._events: OrderedDict[int, bytes] = OrderedDict()
         self._slices: OrderedDict[Hashable, bytes] = OrderedDict()
         self._caught_up: dict[tuple[str, str], set[Cursor]] = {}
@@ -110,7 +111,8 @@ class EventFeed:
             each.behind.set()
 
     async def _scan(self) -> None:
-        machine, caught_up = self._machine, self._caught_up
+        machine = self._machine
+        caught_up = self._caught_up
         while True:
             await self._gateway.wait_applied_past(self._scanned)
             try:

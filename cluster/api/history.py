@@ -61,7 +61,8 @@ async def _search(
     call: Call, history: HistorySource, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, size: int
 ) -> tuple[list[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
     """The rows of one page, and where the next begins. As in `pages.read`, others' rows end no page."""
-    sees_all, time_s = call.rights.sees(""), asyncio.get_running_loop().time
+    sees_all = call.rights.sees("")
+    time_s = asyncio.get_running_loop().time
     until_s = time_s() + SEARCH_SHARE * call.timeout_s
     seen: list[tuple[HistoryCursor, history_pb2.HistoryRow]] = []
     while True:

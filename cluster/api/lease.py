@@ -234,7 +234,8 @@ async def _release(
 ) -> LeasesReleased:
     foreign = await access.foreign(call, ids)
     denied = access.denied_releases(call, ids, foreign) if foreign else {}
-    unknown, revokes_foreign = access.unknown_leases(call, ids), len(foreign) > len(denied)
+    unknown = access.unknown_leases(call, ids)
+    revokes_foreign = len(foreign) > len(denied)
     if request.keep_resource:
         await access.note_denied(call, "lease_ids", ids, denied)
     denied |= unknown
@@ -255,7 +256,8 @@ async def _release(
 
 
 async def _unsafe_keeps(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
-    machine, found = (await call.read()).machine, {}
+    machine = (await call.read()).machine
+    found = {}
     for position, lease_id in enumerate(ids):
         lease = machine.lease(lease_id, machine.clock_ms)
         resource = lease and machine.resource(call.namespace, lease.resource)
@@ -314,7 +316,8 @@ def _revokes(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
 
 def _revoker(call: Call, request: object, is_foreign: bool) -> str:
     """Nobody, if a client tidies up after its own program. Only an operator's word overrules the locks of blocks."""
-    claimed, reason = getattr(request, "actor", None), getattr(request, "reason", "")
+    claimed = getattr(request, "actor", None)
+    reason = getattr(request, "reason", "")
     return "" if claimed == "" and not (is_foreign or reason) else call.actor(claimed or "")
 
 
@@ -366,7 +369,8 @@ async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease
 
 
 async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lease_pb2.ListHoldersResponse:
-    size, after = pages.page_size(request.page_size), pages.page_after_name(request, request.page_token)
+    size = pages.page_size(request.page_size)
+    after = pages.page_after_name(request, request.page_token)
     await call.require_namespace()
     view = await call.read_in_turn(request.consistency)
     seen = partial(call.rights.sees, call.namespace, "")
@@ -406,7 +410,8 @@ def _recorded(call: Call, request: Acquiring) -> Sequence[CleanupSpec]:
 
 def allowed_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
     """Derive the target, and judge it. The handler's name is judged before its parameters are parsed."""
-    rights, grant = call.rights, call.rights.grant
+    rights = call.rights
+    grant = call.rights.grant
     if not grant.cleanups or (grant.handlers and spec.handler not in grant.handlers):
         action = f"name a cleanup of the handler {spec.handler[:HANDLER_BYTES_MAX]!r}"
         rights.deny(action, grant.cleanups and grant.handlers, for_undo=not grant.cleanups)
@@ -444,7 +449,8 @@ def _cleanups(call: Call, request: Acquiring) -> list[CleanupSpec]:
 
 
 def _checked_acquire(call: Call, request: Acquiring, request_id: str) -> AcquireLease:
-    rights, generation = call.rights, request.generation
+    rights = call.rights
+    generation = request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
         generation = tickets.generation_for(call, request)
     elif rights.checked:
@@ -511,9 +517,12 @@ def _for_older_members(call: Call, asked: AcquireLease) -> AcquireLease:
 
 def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: Outcome) -> lease_pb2.Lease:
     """The acquired lease; a refusal is raised as `CallError`. Neither names what the caller may not see."""
-    machine, namespace, sees = call.node.machine, operation.namespace, call.rights.sees
+    machine = call.node.machine
+    namespace = operation.namespace
+    sees = call.rights.sees
     if isinstance(outcome, Refused):
-        missing, told = outcome.reason is Reason.RESOURCE_NOT_FOUND, dict(outcome.metadata)
+        missing = outcome.reason is Reason.RESOURCE_NOT_FOUND
+        told = dict(outcome.metadata)
         if missing and (other := machine.lookalike(namespace, operation.resource)) and sees(namespace, other):
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
             outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
@@ -532,12 +541,15 @@ def _granted(call: Call, request: Acquiring, operation: AcquireLease, outcome: O
 
 
 def _grace_warning(request: Acquiring, namespace: Namespace) -> str:
-    flag, least_ms = "--grace-min", namespace.cleanup.grace_ms_min
+    flag = "--grace-min"
+    least_ms = namespace.cleanup.grace_ms_min
     if request.drawn and namespace.scratch_grace_ms is not None and namespace.scratch_grace_ms < least_ms:
-        flag, least_ms = "--scratch-grace", namespace.scratch_grace_ms
+        flag = "--scratch-grace"
+        least_ms = namespace.scratch_grace_ms
     if least_ms <= max(request.grace_ms, UNNOTICED_GRACE_MS):
         return ""
-    asked, least = format_duration(request.grace_ms), format_duration(least_ms)
+    asked = format_duration(request.grace_ms)
+    least = format_duration(least_ms)
     why = f"namespace {namespace.name} waits at least {least}; only `namespace set {flag}` shortens that"
     return f"the grace of {asked} has no effect, because {why}"
 

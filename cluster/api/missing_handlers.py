@@ -32,7 +32,8 @@ class MissingHandlers:
     def obstacle(self, resource: Resource) -> Obstacle | None:
         if resource.cleanup is None:
             return None
-        handler, host = resource.cleanup.handler, resource.cleanup.host
+        handler = resource.cleanup.handler
+        host = resource.cleanup.host
         if not self._own.knows(handler):
             return Obstacle(Wait.UNKNOWN_HANDLER, f"this node has no handler {handler!r}: is it configured?")
         if (reason := self._own.disabled().get(handler)) is not None:
@@ -47,7 +48,9 @@ class MissingHandlers:
 
 async def find_missing_handlers(call: Call) -> MissingHandlers:
     """Ask the leader only if cleanups of a worker handler wait. Without its answer, no worker counts as absent."""
-    node, request, handlers = call.node, cleanup_pb2.ListHandlersRequest(), ()
+    node = call.node
+    request = cleanup_pb2.ListHandlersRequest()
+    handlers = ()
     if any(map(node.cleanups.has_workers, node.machine.ready_counts())):
         with suppress(OperatingError):
             timeout_s = min(ASK_LEADER_S_MAX, call.timeout_s / 2)

@@ -67,7 +67,8 @@ class Match:
         return self.root.location.startswith(BUCKET_SCHEME)
 
     def place(self) -> temporary_pb2.Place:
-        root, host = self.root, self.root.parameters.get("host", "")
+        root = self.root
+        host = self.root.parameters.get("host", "")
         return temporary_pb2.Place(root=root.location, path=self.path, root_id=root.id, host=host, handler=self.handler)
 
     def child(self, name: str) -> "Match":
@@ -180,7 +181,8 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
 
 def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
     """Refuse another spelling of a key in a root, which some stores serve, and a key that the record says is owned."""
-    machine, bucket = call.node.machine, place.root.removeprefix(BUCKET_SCHEME)
+    machine = call.node.machine
+    bucket = place.root.removeprefix(BUCKET_SCHEME)
     key = posixpath.normpath(f"/{unquote(place.path)}".replace("\\", "/")).lstrip("/")
     if key != place.path.removesuffix("/") and any(_in_bucket(call, place.root, key)):
         problem = f"{location_of(place)} is another spelling of {place.root}/{key} in some stores"
@@ -291,7 +293,8 @@ async def learn_root(call: Call, root_id: str, machine: str) -> None:
 
 async def _ask_for_workers(call: Call, host: str, machine: str) -> None:
     """Learn from the leader which root the workers of this host have, unless it has just named this `machine`."""
-    known, now_s = call.node.worker_machines, asyncio.get_running_loop().time()
+    known = call.node.worker_machines
+    now_s = asyncio.get_running_loop().time()
     asked_s, machines = known.get(host, (0.0, set()))
     is_fresh = host in known and now_s < asked_s + WORKERS_KNOWN_S
     if not HOST_FORM.fullmatch(host) or (is_fresh and (machine in machines or not machines)):

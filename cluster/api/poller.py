@@ -35,7 +35,8 @@ class Poller:
 
     def adapt(self) -> None:
         """Choose the policy by whether there was a crowd since the last call."""
-        is_crowded, self.saw_crowd = self.saw_crowd, False
+        is_crowded = self.saw_crowd
+        self.saw_crowd = False
         if is_crowded == self._is_patient:
             return
         self._is_patient = is_crowded

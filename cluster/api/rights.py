@@ -72,7 +72,10 @@ class Rights:
     )
 
     def __init__(self, access: Access, credentials: Credentials, method: str, right: Right) -> None:
-        self._access, self._credentials, self._method, self.right = access, credentials, method, right
+        self._access = access
+        self._credentials = credentials
+        self._method = method
+        self.right = right
         self.enforced = access.mode is Mode.ENFORCE
         self.checked = self.enforced or access.mode is Mode.OBSERVE
         self.for_others = False
@@ -116,7 +119,8 @@ class Rights:
         """Judge a request by its method's row."""
         if not self.checked:
             return
-        grant, right = self.grant, self.right
+        grant = self.grant
+        right = self.right
         if right.scope is Scope.PART:
             self._namespace = request.namespace or DEFAULT_NAMESPACE
         if self.caller.problem and not (grant.name and self.protects(request)):
@@ -125,7 +129,8 @@ class Rights:
             if right.verbs and not grant.can(verb := _verb(right.verbs, grant.role)):
                 self.deny(verb, ROLES[grant.role] or ("see the status",))
             return
-        resource, verb = getattr(request, "resource", ""), _verb(right.verbs, grant.role)
+        resource = getattr(request, "resource", "")
+        verb = _verb(right.verbs, grant.role)
         if resource and (getattr(request, "ticket", "") or (hasattr(request, "place") and request.HasField("place"))):
             resource = ""  # the method judges it
         everywhere = right.scope is Scope.CLUSTER or (_may_span(request.__class__) and request.all_namespaces)

@@ -43,7 +43,8 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
         raise errors.invalid("heartbeat_ms", f"is {request.heartbeat_ms}; it must be 0 (not known) to {DAY_MS}")
     if refusal := call.node.machine.not_enabled([_by_stream(call, request)]):
         raise errors.of_refusal(refusal)
-    began_s, stream_id = asyncio.get_running_loop().time(), call.node.draw_id()
+    began_s = asyncio.get_running_loop().time()
+    stream_id = call.node.draw_id()
     opening = RenewSessions(call.entered_ms, call.namespace, (request.session_id,), stream_id=stream_id)
     if call.node.machine.features.silence_waits:
         opening = replace(opening, on_time_ms=on_time_ms(request.heartbeat_ms))
@@ -69,7 +70,10 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
 async def _serve(
     call: Call, request: AttachSessionRequest, stream: Watched
 ) -> AsyncGenerator[AttachSessionResponse, None]:
-    loop, respond_at_s, probe_at_s, retry_s = asyncio.get_running_loop(), 0.0, 0.0, RETRY_S_MIN
+    loop = asyncio.get_running_loop()
+    respond_at_s = 0.0
+    probe_at_s = 0.0
+    retry_s = RETRY_S_MIN
     allowed_s = responded_s = loop.time()
     while (due_in_ms := await _due_in_ms(call, stream)) is not None:
         if not call.rights.is_revoked(call.namespace):
@@ -81,14 +85,17 @@ async def _serve(
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
             yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
-            responded_s, respond_at_s = loop.time(), loop.time() + quiet_s
+            responded_s = loop.time()
+            respond_at_s = loop.time() + quiet_s
         if probes:
             probe_at_s = loop.time() + PROBE_EVERY_S
             await asyncio.sleep(PROBE_S)
         if due_in_ms > 0:
-            wait_s, retry_s = due_in_ms / 1_000, RETRY_S_MIN
+            wait_s = due_in_ms / 1_000
+            retry_s = RETRY_S_MIN
         else:
-            wait_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
+            wait_s = retry_s
+            retry_s = min(2 * retry_s, RETRY_S_MAX)
             with suppress(errors.CallError, OperatingError):  # the grant or the leader may be back in time
                 await _renew(call, request)
         await asyncio.sleep(min(wait_s, min(respond_at_s, stream.probe_s(responded_s)) - loop.time()))

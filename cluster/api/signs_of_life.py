@@ -45,7 +45,8 @@ class SignsOfLife:
     """Works in rounds: one linearizable read and at most one commit for all signs that wait."""
 
     def __init__(self, gateway: Gateway, machine: Machine) -> None:
-        self._gateway, self._machine = gateway, machine
+        self._gateway = gateway
+        self._machine = machine
         self._waiting: dict[tuple[NoteRefusal, Owns | None], asyncio.Event] = {}
         self._ids = 0
         self._task: asyncio.Task[None] | None = None
@@ -99,7 +100,8 @@ class SignsOfLife:
         """Returns whether they are settled. Older members cannot read a sign, so the namespace is paused for them."""
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
         signs = (self._of_others(sign, owns) if owns else sign for sign, owns in waiting)
-        news, entered_ms = list(filter(self._is_news, signs)), self._gateway.entered_ms()
+        news = list(filter(self._is_news, signs))
+        entered_ms = self._gateway.entered_ms()
         merged = self._merged([each for each in news if self._is_readable(each)])
         operations: list[NoteRefusal | PauseCleanups] = [replace(each, entered_ms=entered_ms) for each in merged]
         paused = sorted({"" if each.cause else each.namespace for each in news if not self._is_readable(each)})

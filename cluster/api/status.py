@@ -309,7 +309,8 @@ def add_notices(
     status: cluster_pb2.CleanupStatus, view: ReadView, leader: NodeStatus | None, report: StoreReport, sight: Grant
 ) -> None:
     """Add the cleanup notices. Only the leader cleans, so only its handlers count."""
-    machine, clock_ms = view.machine, view.clock_ms
+    machine = view.machine
+    clock_ms = view.clock_ms
     unknown, absent = (leader.unknown_handlers, leader.absent_workers) if leader is not None else ((), ())
     disabled = [(name, reason, report.advice(name)) for name, reason in (leader.disabled_handlers if leader else ())]
     held_back = notices.held_back(
@@ -345,7 +346,8 @@ def add_removed(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]) -> N
 
 def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:
     """Add the machine's counts and bounds to a status."""
-    summary, keeps = machine.summary(), machine.keeps()
+    summary = machine.summary()
+    keeps = machine.keeps()
     cleanup = message_of(
         cluster_pb2.CleanupStatus,
         summary,

@@ -66,7 +66,8 @@ class StoreReport:
             message = f"the voters that answer {problem} stores of the handler {handler!r}: {told}; see `status`"
             raise errors.of_refusal(Refused(Reason.STORES_DIFFER, message, "handlers"))
         before = records[handler].stores if handler in records else ()
-        changed, spellings = not {*stores} <= {*before}, {each.spelling for each in stores}
+        changed = not {*stores} <= {*before}
+        spellings = {each.spelling for each in stores}
         return with_stores(handler, records, stores, only=changed), cleanup_pb2.AcceptedStores(
             name=handler,
             changed=changed,

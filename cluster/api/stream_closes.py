@@ -58,11 +58,13 @@ class Watched:
         return due_s if due_s < self.heard_s + self.on_time_s else inf
 
     def look(self, view: ReadView) -> None:
-        now_s, heard_ms = asyncio.get_running_loop().time(), view.machine.session_heard_ms(self.session_id)
+        now_s = asyncio.get_running_loop().time()
+        heard_ms = view.machine.session_heard_ms(self.session_id)
         offset_s = now_s - (view.age_ms + view.machine.clock_ms) / 1_000 if view.age_ms >= 0 else -inf
         if self.heard_ms is not None and heard_ms is not None and heard_ms != self.heard_ms:
             self.heard_s = heard_ms / 1_000 + min(self.offset_s, offset_s)
-        self.heard_ms, self.offset_s = heard_ms, offset_s
+        self.heard_ms = heard_ms
+        self.offset_s = offset_s
 
 
 class StreamCloses:

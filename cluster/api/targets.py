@@ -27,7 +27,8 @@ async def inspect_targets(
 ) -> resource_pb2.InspectTargetsResponse:
     call.check_items("items", len(request.items))
     machine = (await call.read()).machine  # each slice sees it as it is then, which is no older
-    response, size_bytes = resource_pb2.InspectTargetsResponse(), 0
+    response = resource_pb2.InspectTargetsResponse()
+    size_bytes = 0
     for batch in batched(request.items, ITEMS_PER_SLICE):
         await call.node.budget.wait("lists")
         found = [_completed(call, each) for each in batch]

@@ -55,7 +55,8 @@ Naming = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_
 async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> temporary_pb2.FindFolderResponse:
     places.check_texts("place", request.place)
     await call.require_namespace()
-    machine, for_folders = (await call.read()).machine, request.for_folders
+    machine = (await call.read()).machine
+    for_folders = request.for_folders
     if request.HasField("place"):
         request.place.path = request.place.path.rstrip("/")
         folder = _choose(call, request.place, for_folders=for_folders)
@@ -112,7 +113,8 @@ def _may_clean(call: Call, cleanup: CleanupSpec) -> bool:
 
 
 def _resource_prefix(call: Call, folder: Match) -> str:
-    grant, own = call.rights.grant, f"{folder.location}/"
+    grant = call.rights.grant
+    own = f"{folder.location}/"
     if grant.covers(call.namespace, own):
         return own if len(own.encode()) <= LOCATION_BYTES_MAX else ""
     prefix = next((each for each in grant.resources if each.endswith("/")), "")
@@ -135,10 +137,12 @@ class _Thing:
 
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
-    machine, thing = call.node.machine, await _find(call, request)
+    machine = call.node.machine
+    thing = await _find(call, request)
     if not request.ticket and _is_kept_by_other_tenants(call, thing):
         return _as_if_untracked(call, thing)
-    cleanup, doubt = thing.cleanup if thing.ownership.owner is None else None, ""
+    cleanup = thing.cleanup if thing.ownership.owner is None else None
+    doubt = ""
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
         if request.ticket or call.rights.sight.may_scan(cleanup.target):
             await _require_in_bucket(call, thing.place, cleanup)
@@ -165,7 +169,8 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
 
 def _doubt(call: Call, thing: _Thing) -> str:
     """Why a thing without an owner may not be permanent. Raises instead if it is named as a temporary one."""
-    machine, place = call.node.machine, thing.place
+    machine = call.node.machine
+    place = thing.place
     if thing.cleanup and (rival := places.rival_in(call, (thing.cleanup,))):
         if DRAWN_NAME.search(place.path):
             raise _owner_unknown(place, rival)
@@ -188,7 +193,8 @@ def _hidden_root(call: Call, place: temporary_pb2.Place) -> str:
 
 def _without_bucket(call: Call, place: temporary_pb2.Place) -> str:
     """The doubt for a caller that must not learn whether the object exists."""
-    location, grant = places.location_of(place), call.rights.grant
+    location = places.location_of(place)
+    grant = call.rights.grant
     record = call.node.machine.resource(call.namespace, location)
     if isinstance(record, Tombstone) and grant.covers(call.namespace, location):
         raise _gone(place, "was cleaned")
@@ -228,13 +234,15 @@ async def _find(call: Call, request: Naming) -> _Thing:
         thing = _match(call, request.place)
         _refuse_if_another_tenant_leases(call, thing)
         return _leasable(call, _usable(call, request.place, thing))
-    place, lease = tickets.place_of(call, request.ticket), tickets.lease_of(call, request.ticket)
+    place = tickets.place_of(call, request.ticket)
+    lease = tickets.lease_of(call, request.ticket)
     is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
     if is_in_block and _is_leased_by_caller(call, thing := _match(call, place)):
         return _usable(call, place, thing)  # the block may have outlived its ticket
     if lease is None:
         raise await _unknown_ticket(call, place)
-    thing, is_for_permanent = _usable(call, place, _match(call, place)), lease.resource.startswith(PERMANENT)
+    thing = _usable(call, place, _match(call, place))
+    is_for_permanent = lease.resource.startswith(PERMANENT)
     owner = thing.ownership.owner
     if owner is not None and tickets.is_for(lease, owner):
         return thing
@@ -256,7 +264,8 @@ async def _find(call: Call, request: Naming) -> _Thing:
 
 async def _unknown_ticket(call: Call, place: temporary_pb2.Place) -> CallError:
     """A receiver drops the message of a ticket that is called gone. So one that may be lost gets another error."""
-    location, thing = places.location_of(place), _match(call, place)
+    location = places.location_of(place)
+    thing = _match(call, place)
     was_restored = call.node.machine.was_restored_recently
     if thing.cleanup is None and not was_restored:  # two clusters with one id accept each other's checksums
         problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
@@ -272,7 +281,9 @@ async def _unknown_ticket(call: Call, place: temporary_pb2.Place) -> CallError:
 
 async def _may_lack_ticket(call: Call, thing: _Thing) -> bool:
     """Anybody can write a ticket, so the answer tells of a plain name only those who may inspect it."""
-    machine, found, sight = call.node.machine, thing.ownership, call.rights.sight
+    machine = call.node.machine
+    found = thing.ownership
+    sight = call.rights.sight
     if thing.cleanup is None:
         return True
     if not (DRAWN_NAME.search(thing.place.path) or sight.may_scan(thing.cleanup.target)):
@@ -313,7 +324,8 @@ def _without_owner(thing: _Thing) -> _Thing:
 
 
 def _is_leased_by_caller(call: Call, thing: _Thing) -> bool:
-    machine, owner = call.node.machine, thing.ownership.owner
+    machine = call.node.machine
+    owner = thing.ownership.owner
     leases = (machine.lease(each, machine.clock_ms) for each in (owner.leases if owner else ()))
     return any(each and each.namespace == call.namespace and call.rights.owns(each.holder) for each in leases)
 
@@ -352,7 +364,8 @@ def _as_if_untracked(call: Call, thing: _Thing) -> temporary_pb2.FindOwnerRespon
 
 def _usable(call: Call, place: temporary_pb2.Place, thing: _Thing) -> _Thing:
     """The thing, if it exists as far as the state tells, and this namespace can protect it."""
-    found, location = thing.ownership, places.location_of(thing.place)
+    found = thing.ownership
+    location = places.location_of(thing.place)
     if found.owner is None and not found.is_kept and not places.is_in_bucket(place):
         _refuse_drawn_name(call, place, place.mount if place.root else f"{place.path} {place.mount}")
     if found.owner is not None and found.owner.namespace != call.namespace:
@@ -401,7 +414,8 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
         if thing.cleanup is None:
             await _require_no_root(call, request, thing.place)
             return temporary_pb2.KeepResponse(place=thing.place)
-        found, location = thing.ownership, places.location_of(thing.place)
+        found = thing.ownership
+        location = places.location_of(thing.place)
         may_keep = found.owner is not None or bool(request.ticket) or _may_clean(call, thing.cleanup)
         if found.is_kept and not (may_keep and machine.features.target_keeps):
             return temporary_pb2.KeepResponse(place=thing.place)
@@ -484,7 +498,8 @@ def _after_restore(call: Call) -> str:
 async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> temporary_pb2.HandOverResponse:
     if len(request.secret) != tickets.SECRET_BYTES:
         raise errors.invalid("secret", f"has {len(request.secret)} bytes; draw {tickets.SECRET_BYTES} random ones")
-    ttl_ms, lease_id = request.ttl_ms, call.node.draw_id()
+    ttl_ms = request.ttl_ms
+    lease_id = call.node.draw_id()
     if ttl_ms > (most_ms := call.node.machine.bounds.ttl_ms_max):
         raise errors.invalid("ttl_ms", f"is too long; a ticket lasts at most {format_duration(most_ms)}")
     asked = AcquireLease(call.entered_ms, call.namespace, "", lease_id, PERMANENT, TICKET_HOLDER, ttl_ms)
@@ -506,7 +521,8 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
 
 def _owner_to_protect(call: Call, request: temporary_pb2.HandOverRequest, thing: _Thing) -> Resource | None:
     """None for a permanent thing. Its ticket only names it, but the receiver trusts that name."""
-    owner, location = thing.ownership.owner, places.location_of(thing.place)
+    owner = thing.ownership.owner
+    location = places.location_of(thing.place)
     if thing.cleanup is None:
         raise places.refusal(call, f"{location} lies in no root, so it needs no ticket; pass on its name")
     is_same = owner.generation == request.generation if owner else thing.ownership.is_kept

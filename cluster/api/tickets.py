@@ -78,8 +78,10 @@ def is_for(lease: LeaseView, resource: Resource) -> bool:
 
 def generation_for(call: Call, asked: lease_pb2.AcquireRequest | lease_pb2.AcquireItem) -> int:
     """The generation that an acquire may lease by its ticket. A holder that comes back needs no valid one."""
-    machine, namespace = call.node.machine, call.namespace
-    lease, resource = lease_of(call, asked.ticket), machine.resource(namespace, asked.resource)
+    machine = call.node.machine
+    namespace = call.namespace
+    lease = lease_of(call, asked.ticket)
+    resource = machine.resource(namespace, asked.resource)
     if lease is not None and isinstance(resource, Resource) and is_for(lease, resource):
         return asked.generation or resource.generation
     if not machine.takes_back(namespace, asked.resource, asked.generation, asked.holder, asked.session_id):

@@ -305,7 +305,9 @@ def cleanup_message(
     resource: Resource, view: ReadView, obstacle: Obstacle | None, missing: Obstacle | None
 ) -> cleanup_pb2.Cleanup:
     """`obstacle`: what keeps it from being cleaned, None for nothing. `missing`: as for `resource_message`."""
-    message, machine, clock_ms = cleanup_pb2.Cleanup(), view.machine, view.clock_ms
+    message = cleanup_pb2.Cleanup()
+    machine = view.machine
+    clock_ms = view.clock_ms
     _write_shared(message, resource, view, missing)
     message.resource = resource.name
     message.due_in_ms = max(0, resource.due_ms - clock_ms)
@@ -328,7 +330,8 @@ def _write_shared(
 ) -> None:
     """Set the fields that both messages have."""
     machine = view.machine
-    end, told = machine.expected_end(resource, missing), message.expected_end
+    end = machine.expected_end(resource, missing)
+    told = message.expected_end
     told.kind, told.description = end.kind, description_of(end)
     if end.until_ms:
         told.at_ms, told.at_wall_ms = end.until_ms, machine.time_of_day(end.until_ms)
@@ -454,7 +457,8 @@ def story_message(told: Story, view: ReadView, missing: Obstacle | None) -> reso
 
 def summary_of(told: Story, view: ReadView) -> str:
     """The story in one sentence: what happened or will happen, and why."""
-    record, left_ms = told.record, told.embargo_until_ms - view.clock_ms
+    record = told.record
+    left_ms = told.embargo_until_ms - view.clock_ms
     summary = _summary_of_resource(record, told, view) if isinstance(record, Resource) else _summary_of_end(told, view)
     if told.kept_ms is not None and record is not None and record.cleanup and not (told.kept_targets or told.kept_by):
         ago = _since(_kept_ms(told, view), view)

@@ -115,7 +115,8 @@ def _check_offer(call: Call, request: worker_pb2.PollRequest) -> None:
 
 
 def _need_handler(call: Call, request: worker_pb2.PollRequest) -> None:
-    grant, prefix = call.rights.grant, worker_prefix(request.handler, request.host)
+    grant = call.rights.grant
+    prefix = worker_prefix(request.handler, request.host)
     if grant.handlers and request.handler not in grant.handlers:
         call.rights.deny(f"work for the handler {request.handler!r}", grant.handlers)
     if not (grant.may_clean(prefix) or any(each.startswith(prefix) for each in grant.cleanups)):

@@ -173,7 +173,8 @@ class Attempt:
 
     def has_its_stores(self) -> bool:
         """Whether the handler still serves the stores that it had when the attempt began. Any thread may ask."""
-        registry, name = self._context.registry, self._spec.handler
+        registry = self._context.registry
+        name = self._spec.handler
         return name not in registry.disabled and registry.stores_seen(name) == self._stores_seen
 
     # -- before the claim -------------------------------------------------------------------------------------
@@ -348,7 +349,9 @@ class Attempt:
         nearest_kept: Callable[[str], str],
     ) -> CleanupCall:
         """`nearest_kept` returns a target if it is kept, else the nearest kept one that contains it, else ""."""
-        resource, claim, spec = self._resource, self._granted, self._spec
+        resource = self._resource
+        claim = self._granted
+        spec = self._spec
         assert isinstance(self._found, str), "it needs cleaning"
         kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.own_target(spec)
@@ -483,7 +486,8 @@ class Attempt:
         self._open = False
         if self._claim is None:
             return
-        context, report = self._context, self._report
+        context = self._context
+        report = self._report
         end = AttemptEnd.CANCELLED if report is None else _ENDS[report.result]
         context.meter.attempt_ended(self._spec.handler, end, (context.monotonic_ns() - self._claimed_ns) / NS_PER_S)
         if report is not None:

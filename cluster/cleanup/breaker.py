@@ -62,11 +62,13 @@ class FailureWatch:
 
     def verdict(self, handler: str) -> str | None:
         """Why the handler's breaker should open, as a clause; None when it should not."""
-        settings, window = self._settings, self._windows.get(handler)
+        settings = self._settings
+        window = self._windows.get(handler)
         if not settings.failures_min or window is None:
             return None
         window.forget_before(self._monotonic_ns() - settings.window_ms * NS_PER_MS)
-        failures, attempts = window.failures, len(window.ends)
+        failures = window.failures
+        attempts = len(window.ends)
         if failures < settings.failures_min or failures <= settings.share * attempts:
             return None
         return f"{failures} of {attempts} attempts within {settings.window_ms} ms failed"

@@ -189,7 +189,8 @@ class CleanupExecutor:
     def stopped_leading(self, epoch: int) -> None:
         """Stop at once: no effect begins after this call. Does not block or await. Idempotent."""
         del epoch
-        leadership, self._leadership = self._leadership, None
+        leadership = self._leadership
+        self._leadership = None
         if leadership is None:
             return
         leadership.over = True
@@ -292,7 +293,8 @@ class CleanupExecutor:
         self._log_unknown_handlers(leadership)
         if len(self._resting) >= self._settings.resting_max:
             return
-        running, waiting = self.running, self._ledger.waiting_counts()
+        running = self.running
+        waiting = self._ledger.waiting_counts()
         before = self._plan_steps(leadership, waiting)
         self._fill_workers(leadership)
         if waiting and self._slots.free:
@@ -305,7 +307,10 @@ class CleanupExecutor:
 
     def _plan_steps(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
         """Bound the attempts of each handler that has a backlog. Return how many each of them runs so far."""
-        known, leadership.backlogs, self._running_max, running = leadership.backlogs, {}, {}, {}
+        known = leadership.backlogs
+        leadership.backlogs = {}
+        self._running_max = {}
+        running = {}
         for handler, count in waiting.items():
             if count > SMALL_STEP:
                 backlog = leadership.backlogs[handler] = known.get(handler) or Backlog()
@@ -320,7 +325,8 @@ class CleanupExecutor:
         return sum(each.handler == handler for each in latest)
 
     def _fill_slots(self, leadership: _Leadership) -> None:
-        now_s, batch_max = self._monotonic_ns() / NS_PER_S, self._settings.file_attempts_max
+        now_s = self._monotonic_ns() / NS_PER_S
+        batch_max = self._settings.file_attempts_max
         ahead = Counter({handler: pace.ahead(batch_max, now_s) for handler, pace in self._paces.items()})
 
         def waiting(handler: str) -> Iterator[Resource]:
@@ -374,7 +380,8 @@ class CleanupExecutor:
         self, leadership: _Leadership, resource: Resource, registered: Registered, release: Callable[[], None]
     ) -> None:
         """Start an attempt for which room was taken. `release` gives that back."""
-        handler, key = registered.settings.name, (resource.namespace, resource.name)
+        handler = registered.settings.name
+        key = (resource.namespace, resource.name)
         self._rates.take(handler)
         self._busy.add(key)
         self._turns.began(handler, resource.namespace)
@@ -418,7 +425,8 @@ class CleanupExecutor:
         if self._ledger.has_breaker(handler):
             self._watch.forget(handler)  # or these failures would reopen the breaker after a successful trial
             return
-        leadership, why = self._leadership, self._watch.verdict(handler)
+        leadership = self._leadership
+        why = self._watch.verdict(handler)
         if leadership is None or why is None or handler in leadership.opening:
             return
         leadership.opening.add(handler)

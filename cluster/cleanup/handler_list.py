@@ -41,11 +41,13 @@ class HandlerList:
         return cleanup_pb2.ListHandlersResponse(handlers=map(self._message, self.facts()))
 
     def _facts(self, name: str) -> HandlerFacts:
-        registered, waiting = self.registry.find(name), self.ledger.waiting_counts().get(name, 0)
+        registered = self.registry.find(name)
+        waiting = self.ledger.waiting_counts().get(name, 0)
         kind = "" if registered is None else registered.settings.kind
         if self._worker_handler(name) is None:
             return HandlerFacts(name=name, kind=kind, waiting=waiting)
-        present, wanted = self.roster.hosts(name), self.ledger.waiting_by_host(name)
+        present = self.roster.hosts(name)
+        wanted = self.ledger.waiting_by_host(name)
         return HandlerFacts(
             name=name,
             kind=kind,
@@ -57,7 +59,8 @@ class HandlerList:
 
     def _message(self, facts: HandlerFacts) -> cleanup_pb2.Handler:
         name = facts.name
-        handler, present = self._worker_handler(name), self.roster.hosts(name)
+        handler = self._worker_handler(name)
+        present = self.roster.hosts(name)
         workers = sorted((each for same in present.values() for each in same), key=lambda each: each.offer.name)
         absent = (each for each in self.ledger.waiting_by_host(name).items() if each[0] and each[0] not in present)
         return cleanup_pb2.Handler(

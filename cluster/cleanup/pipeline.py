@@ -154,7 +154,8 @@ class Pipeline:
         """Give `take` one answer for each attempt: the handler's, or `TIMED_OUT`."""
         if not batch:
             return
-        unanswered, limit = dict(enumerate(batch)), asyncio.timeout(within_s)
+        unanswered = dict(enumerate(batch))
+        limit = asyncio.timeout(within_s)
 
         def answer(position: int, result: object, error: BaseException | None) -> None:
             if error is None:

@@ -250,7 +250,8 @@ class HandlerRegistry:
 
     def _check_sight(self, registered: Registered) -> None:
         """Raise unless the record tells how to spell a target. A built-in handler need not start for that."""
-        name, sight = registered.settings.name, self._sights.get(id(registered.handler))
+        name = registered.settings.name
+        sight = self._sights.get(id(registered.handler))
         if sight is None:
             if not registered.built_in:
                 raise HandlerDisabledError(name, self._unreachable[name])
@@ -396,7 +397,9 @@ class HandlerRegistry:
     def take_comparisons(
         self, comparisons: Mapping[str, Comparison], undecided: Container[str], *, recorded: Container[str]
     ) -> None:
-        self._comparisons, self._undecided, self._recorded = comparisons, undecided, recorded
+        self._comparisons = comparisons
+        self._undecided = undecided
+        self._recorded = recorded
         self._update_disabled()
 
     def take_root_problems(self, problems: Mapping[str, str]) -> None:
@@ -406,7 +409,8 @@ class HandlerRegistry:
             self._update_disabled()
 
     async def _keep_looking(self, registered: Registered) -> None:
-        name, sight = registered.settings.name, self._sights[id(registered.handler)]
+        name = registered.settings.name
+        sight = self._sights[id(registered.handler)]
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_EVERY_S):
@@ -435,7 +439,8 @@ class HandlerRegistry:
             if len(text.encode()) > STORE_TEXT_BYTES_MAX:
                 raise ValueError(f"it describes a store with more than {STORE_TEXT_BYTES_MAX} bytes")
         if sight := self._sights.get(id(registered.handler)):
-            sight.listed, sight.stores = listed, stores
+            sight.listed = listed
+            sight.stores = stores
 
     def _note(self, name: str, unreachable: str) -> None:
         """A handler's start or look has ended. `unreachable` says why it failed."""
@@ -447,9 +452,11 @@ class HandlerRegistry:
 
     def _update_disabled(self) -> None:
         differing = {name: each.problem for name, each in self._comparisons.items() if each.problem}
-        before, self._disabled = self._disabled, {**self._root_problems, **differing, **self._unreachable}
+        before = self._disabled
+        self._disabled = {**self._root_problems, **differing, **self._unreachable}
         for name in self._handlers:
-            was, reason = before.get(name, NOT_STARTED), self._disabled.get(name)
+            was = before.get(name, NOT_STARTED)
+            reason = self._disabled.get(name)
             if reason not in (None, was, NOT_STARTED):
                 remedy = "`garbagetruck status` says what to do; until then this node leaves its cleanups waiting"
                 _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)

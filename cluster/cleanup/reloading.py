@@ -90,7 +90,8 @@ class HandlerReloader:
         loop = asyncio.get_running_loop()
         before: object = None
         tried: object = None
-        backoff, again_at_s = Backoff(RETRY_S_MIN, RETRY_S_MAX), float("inf")
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
+        again_at_s = float("inf")
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             look = partial(_look, self._latest, self._registry.handlers)
@@ -99,7 +100,8 @@ class HandlerReloader:
                 if found != tried:
                     backoff.reset()
                 is_settled = await self._follow(look, found)
-                tried, again_at_s = found, float("inf") if is_settled else loop.time() + backoff.next_s()
+                tried = found
+                again_at_s = float("inf") if is_settled else loop.time() + backoff.next_s()
             before = found
 
     async def _follow(self, look: Callable[[], object], found: object) -> bool:

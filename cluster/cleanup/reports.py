@@ -45,9 +45,11 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
         until_ms = _milliseconds(result.trash_until_s)
         return ReportCleanup(*key, token, ReportResult.DONE, _storable(result.error), trash_until_ms=until_ms)
     report = partial(ReportCleanup, *key, token)
-    error, again_in_ms = _storable(result.error), _milliseconds(result.again_in_s)
+    error = _storable(result.error)
+    again_in_ms = _milliseconds(result.again_in_s)
     # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.
-    of_target, put_off = bool(result.of_target), bool(result.put_off)
+    of_target = bool(result.of_target)
+    put_off = bool(result.put_off)
     untouched = untouched or result.untouched is True
     match result.verdict:
         case Verdict.ALREADY_GONE:
@@ -99,7 +101,8 @@ def before_trash(report: ReportCleanup) -> ReportCleanup:
 
 def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
     """Postpone the cleanup of the resource, at the revision that the handler observed."""
-    because, again_in_ms = _storable(str(answer)), _milliseconds(answer.again_in_s)
+    because = _storable(str(answer))
+    again_in_ms = _milliseconds(answer.again_in_s)
     return PostponeCleanup(
         resource.namespace, resource.name, resource.generation, resource.revision, because, again_in_ms
     )

@@ -126,7 +126,10 @@ class RootWatch:
         del epoch
         self._are_roots_judged = False
         for each in self._roots.values():
-            each.clear_until_s, each.failure, each.is_judged, each.lacks_file = 0, "", False, False
+            each.clear_until_s = 0
+            each.failure = ""
+            each.is_judged = False
+            each.lacks_file = False
 
     def is_clear(self, handler: str) -> bool:
         """Whether a cleanup of this handler may begin."""
@@ -195,7 +198,9 @@ class RootWatch:
         return self.machine.root_conflict(key) or (self._unlogged.get(key) if self.leadership.leading else None)
 
     async def _look(self, root: _Root) -> None:
-        failure, is_clear, first_index = "", False, self._first_index
+        failure = ""
+        is_clear = False
+        first_index = self._first_index
         try:
             is_clear = await self._compare(root)
         except OperatingError:
@@ -217,14 +222,17 @@ class RootWatch:
 
     async def _compare(self, root: _Root) -> bool:
         """Read the file, and write it if the root is this cluster's. Return whether it is."""
-        machine, first_index = self.machine, self._first_index
+        machine = self.machine
+        first_index = self._first_index
         self._present_ids[root.file.root] = await self.run_blocking(root.file.present_id)
-        before, found = root.found, await self.run_blocking(root.file.read)
+        before = root.found
+        found = await self.run_blocking(root.file.read)
         if not self._still_leads(first_index):
             return False
         if found != before:
             root.found, root.found_since_s = found, self._now_s()
-        quiet_s, root.lacks_file = root.look_began_s - root.found_since_s, found is None
+        quiet_s = root.look_began_s - root.found_since_s
+        root.lacks_file = found is None
         copies = (each for _, each in self._configured() if each.key == root.key)
         known = None if all(each.lacks_file and not self._hangs(each) for each in copies) else self._conflict(root.key)
         conflict = known if found is None else self._judge(root, found, before, quiet_s)

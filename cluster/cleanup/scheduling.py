@@ -229,7 +229,8 @@ class Backlog:
         if now_s - self._changed_s > STILL_S:
             self._left, self._peak, self._cleaned_since_s, self._hurry_until_s = math.inf, waiting, math.inf, now_s
         if abs(waiting - self._changed_to) >= SMALL_STEP:
-            self._changed_to, self._changed_s = waiting, now_s
+            self._changed_to = waiting
+            self._changed_s = now_s
         if waiting > self._peak:
             self.hurry(HURRY_FACTOR * (now_s - self._cleaned_since_s), now_s)
             self._peak, self._cleaned_since_s = waiting, math.inf

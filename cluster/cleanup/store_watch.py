@@ -38,7 +38,8 @@ from garbagetruck.cluster.store_comparison import (
     with_stores,
 )
 
-ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX = 0.05, 2.0
+ASK_AGAIN_S_MIN = 0.05
+ASK_AGAIN_S_MAX = 2.0
 ASK_TIMEOUT_S = 1.0
 
 _log = structlog.get_logger(__name__)
@@ -91,7 +92,8 @@ class StoreWatch(ApplyListener):
 
     def compare(self) -> None:
         """Tell the registry which handlers may clean, and how their targets are spelled."""
-        records, sights = self._machine.stores(), self._registry.sights
+        records = self._machine.stores()
+        sights = self._registry.sights
         self._compared = (self._machine.features.stores, *records.values())
         if not self._machine.features.stores:
             self._on_spelled(self._registry.with_unlisted(sights))
@@ -103,7 +105,8 @@ class StoreWatch(ApplyListener):
         wanted = (name for name in in_use(sights, records) if found[name].new and not found[name].problem)
         unrecorded = {name: found[name] for name in wanted if self._registry.stores_seen(name)}
         if unrecorded != self._unrecorded:
-            self._unrecorded, self._heard = unrecorded, {}
+            self._unrecorded = unrecorded
+            self._heard = {}
             self._changed.set()
         undecided = {name for name, each in found.items() if each.new}
         for name in unrecorded if 2 * len(self._heard) > len(self._voters()) else ():
@@ -119,7 +122,8 @@ class StoreWatch(ApplyListener):
 
     async def _ask_voters(self) -> Sequence[Sights]:
         """What each voter sees now; nothing unless all have answered."""
-        heard, voters = self._heard, self._voters()
+        heard = self._heard
+        voters = self._voters()
 
         async def ask(voter: MemberRecord) -> Sights | None:
             with contextlib.suppress(PeerUnreachable, TimeoutError):
@@ -135,7 +139,8 @@ class StoreWatch(ApplyListener):
         return [] if None in answers else [each for each in answers if each is not None]
 
     async def _record_agreed(self, voters: Sequence[Sights]) -> None:
-        records, rows = self._machine.stores(), dict[str, HandlerStores]()
+        records = self._machine.stores()
+        rows = dict[str, HandlerStores]()
         if ANY_HANDLER in records:
             rows = {name: with_stores(name, records, ()) for name in self._registry.names}
         for name, each in self._unrecorded.items():

@@ -119,7 +119,8 @@ class OnOwnLoop(_Wrapper):
 
     @override
     async def start(self) -> None:
-        here, there = asyncio.get_running_loop(), asyncio.new_event_loop()
+        here = asyncio.get_running_loop()
+        there = asyncio.new_event_loop()
         self._loop = there
         self._ended.clear()
         self._make_thread(lambda: self._run(here, there), f"handler-{self._name}").start()
@@ -202,7 +203,8 @@ class OnOwnLoop(_Wrapper):
                 here.call_soon_threadsafe(self._ended.set)
 
     async def _end(self) -> None:
-        loop, self._loop = self._loop, None
+        loop = self._loop
+        self._loop = None
         if loop is None:
             return
         loop.call_soon_threadsafe(loop.stop)

@@ -182,7 +182,8 @@ def _check_raft(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def _check_timing(rule: TimingRule, raft: RaftSection) -> Iterator[Problem]:
-    key, value_ms = key_of("raft", rule.name), getattr(raft, rule.name)
+    key = key_of("raft", rule.name)
+    value_ms = getattr(raft, rule.name)
     bound = _TIMES.get(rule.factor, f"{rule.factor} times ") + key_of("raft", rule.other)
     if rule.limit == "at least":
         return _at_least(key, value_ms, rule.bound_ms(raft), bound)
@@ -233,7 +234,8 @@ def api_tls(settings: NodeSettings) -> ApiTls | None:
 def _tls_files(raft: RaftSection) -> TlsFiles | None:
     if raft.tls_certificate is None or raft.tls_key is None or raft.tls_authority is None:
         return None
-    certificate, key = raft.tls_client_certificate, raft.tls_client_key
+    certificate = raft.tls_client_certificate
+    key = raft.tls_client_key
     client = (certificate, key) if certificate and key else None
     return TlsFiles(raft.tls_certificate, raft.tls_key, raft.tls_authority, client)
 

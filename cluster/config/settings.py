@@ -455,7 +455,8 @@ class NodeSettings:
     @property
     def client_endpoint(self) -> Address:
         """Where a client reaches this node: with TLS if it has that, and from other machines if they can."""
-        member, tls = self.member, self.api_tls.listen or self.api_tls.certificates_listen
+        member = self.member
+        tls = self.api_tls.listen or self.api_tls.certificates_listen
         if (listen := tls or self.api_listen).is_loopback:
             return listen
         return Address((member.raft if member.api.is_loopback else member.api).host, tls.port) if tls else member.api

@@ -115,7 +115,8 @@ def _parse_rate(raw: object) -> Rate:
     if match is None or int(match[1]) > RATE_ATTEMPTS_MAX:
         remedy = f'write a number up to {RATE_ATTEMPTS_MAX} for each second, minute or hour, as in "20/s" or "100/h"'
         raise InvalidValueError(f"{raw!r} is not a rate", remedy)
-    attempts, period_ms = int(match[1]), _PERIODS_MS[match[2]]
+    attempts = int(match[1])
+    period_ms = _PERIODS_MS[match[2]]
     return Rate(attempts, period_ms, min(BURST_MAX, max(1, attempts * 1_000 // period_ms)))
 
 

@@ -103,7 +103,8 @@ class Inbox:
         """Wait for at least one answer."""
         await self._arrived.wait()
         self._arrived.clear()
-        answers, self._answers = self._answers, []
+        answers = self._answers
+        self._answers = []
         self.expected -= len(answers)
         return answers
 

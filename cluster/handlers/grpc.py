@@ -106,7 +106,8 @@ def _check_address(handler: str, options: GrpcOptions) -> None:
 
 ANSWER_BYTES_MAX = 65_536
 METADATA_BYTES_MAX = 8_192
-RECONNECT_MS_MIN, RECONNECT_MS_MAX = 250, 5_000
+RECONNECT_MS_MIN = 250
+RECONNECT_MS_MAX = 5_000
 HEALTH_TIMEOUT_S = 3.0
 IDLE_KEEPALIVE_MS = 360_000
 """By default a gRPC server allows one ping in five minutes, and closes a connection that sends more."""
@@ -272,7 +273,8 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
 
     @override
     async def stop(self) -> None:
-        channels, self._channels = self._channels, None
+        channels = self._channels
+        self._channels = None
         if channels is not None:
             await channels.release()
 
@@ -295,7 +297,8 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
                 remaining_s = call.remaining_s()
                 if not call.may_proceed():
                     return CleanupResult.failed(STOPPED, untouched=True)
-                stub, sent = CleanupHandlerStub(channel), True
+                stub = CleanupHandlerStub(channel)
+                sent = True
                 answer = await stub.CleanUp(request, timeout=remaining_s, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             code, again_in_s = error.code(), _retry_delay_s(error)
@@ -338,7 +341,8 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
 
     def _channel(self, addresses: Sequence[str], *, direct: bool = False) -> grpc.aio.Channel:
         _, port = self._options.host_and_port
-        target, options = target_of(addresses, port), channel_options(self._options, direct=direct)
+        target = target_of(addresses, port)
+        options = channel_options(self._options, direct=direct)
         if self._credentials is None:
             return grpc.aio.insecure_channel(target, options=options)
         return grpc.aio.secure_channel(target, self._credentials, options=options)

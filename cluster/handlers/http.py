@@ -311,13 +311,15 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
 
     @override
     async def stop(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await session.release()
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        method, path = self._options.method, _encoded_path(call.parameters)
+        method = self._options.method
+        path = _encoded_path(call.parameters)
         if not call.may_proceed():
             return CleanupResult.failed(STOPPED, untouched=True)
         status = None

@@ -151,7 +151,8 @@ def _embedded(address: Address) -> ipaddress.IPv4Address | None:
 
 def read_networks(handler: str, given: Sequence[str]) -> AllowedAddresses:
     """Read `allow_addresses`. Raises `HandlerSettingsError`."""
-    option, remedy = "allow_addresses", "write addresses and networks, as in 10.1.0.0/16, 127.0.0.1 or fd00:1::/64"
+    option = "allow_addresses"
+    remedy = "write addresses and networks, as in 10.1.0.0/16, 127.0.0.1 or fd00:1::/64"
     if len(given) > NETWORKS_MAX:
         raise HandlerSettingsError(handler, option, f"has {len(given)} entries", f"name at most {NETWORKS_MAX}")
     networks: list[Network] = []

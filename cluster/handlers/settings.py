@@ -43,7 +43,8 @@ class HandlerSettingsError(ProblemError, ValueError):
     def __init__(self, handler: str, option: str, problem: str, remedy: str) -> None:
         self.key = f"handlers.{handler}.{option}" if option else f"handlers.{handler}"
         super().__init__(problem, remedy, prefix=f"{self.key}: ")
-        self.handler, self.option = handler, option
+        self.handler = handler
+        self.option = option
 
 
 @dataclass(frozen=True, slots=True)

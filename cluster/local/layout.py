@@ -59,7 +59,8 @@ _LOCK = ".lock"
 _CLUSTER = "cluster.toml"
 _RUNNING = "cluster.json"
 _STORAGE = "storage"
-_FILES, _FILE_HANDLER = "files", "file"
+_FILES = "files"
+_FILE_HANDLER = "file"
 _WORKER = {"kind": "worker", "embargo_after_success": False}
 _WORKER_HANDLERS = {"worker": _WORKER, "host": _WORKER | {"per_host": True}}
 _USES = {
@@ -372,7 +373,8 @@ def _roots(folder: Path, more: Sequence[Path]) -> dict[str, str]:
         name = wanted = _absolute(root).name
         number = 2
         while name in roots:
-            name, number = f"{wanted}-{number}", number + 1
+            name = f"{wanted}-{number}"
+            number = number + 1
         roots[name] = str(_absolute(root))
     return roots
 

@@ -107,7 +107,8 @@ def claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> Clean
         state.clock_ms + operation.duration_ms,
         operation.identity,
     )
-    claimed, answer = transitions.claim(state, resource, made, operation.size_bytes), state.answers.rows.get(key)
+    claimed = transitions.claim(state, resource, made, operation.size_bytes)
+    answer = state.answers.rows.get(key)
     has_begun = answer and answer.begun and state.features.lost_reports
     has_deleted_rows = key in state.batch_progress.rows and row_batches.have_deleted(state, resource)
     if has_begun or has_deleted_rows:  # these count as a deletion although the identity is unchanged
@@ -149,7 +150,8 @@ def report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
             f"claim {operation.token} on {operation.resource!r} is over; its report changes nothing",
         )
     assert resource.cleanup is not None, "what is claimed has a cleanup"
-    made, result = resource.claim, operation.result
+    made = resource.claim
+    result = operation.result
     breakers.end_trial(state, resource, result, of_target=operation.of_target)
     if operation.lifts_embargo:
         resources.lift_embargo(state, resource, made.token)
@@ -228,7 +230,8 @@ def _await_next_batch(state: State, resource: Resource, made: Claim, batches: Ba
 
 def _shorten_embargo(state: State, resource: Resource, made: Claim) -> None:
     """A long attempt that has succeeded early is over, so its embargo counts from now."""
-    embargo, spare_ms = state.embargoes.rows.get(resource.key), made.deadline_ms - state.clock_ms
+    embargo = state.embargoes.rows.get(resource.key)
+    spare_ms = made.deadline_ms - state.clock_ms
     if embargo and embargo.token == made.token and state.features.long_claims and spare_ms > state.bounds.claim_ms_max:
         resources.lift_embargo(state, resource, made.token)
         resources.extend_embargo(state, resource, embargo.until_ms - spare_ms, made.token)
@@ -237,7 +240,8 @@ def _shorten_embargo(state: State, resource: Resource, made: Claim) -> None:
 def _report_failure(
     state: State, operation: ReportCleanup, resource: Resource, made: Claim, error: Sentence
 ) -> CleanupReported:
-    result, again_in_ms = operation.result, _bounded(operation.again_in_ms)
+    result = operation.result
+    again_in_ms = _bounded(operation.again_in_ms)
     are_commits_known = operation.batches is not None and operation.batches.is_exact
     if not (operation.untouched or are_commits_known):
         resources.note_late_attempt(state, resource, made)
@@ -453,7 +457,8 @@ def _done(
     because: str = "",
 ) -> CleanupReported:
     """A missing target counts as deleted if an earlier attempt removed a part of it, or had its delete accepted."""
-    key, detail = resource.key, sentences.reported(made, because) if because else sentences.attempt(made)
+    key = resource.key
+    detail = sentences.reported(made, because) if because else sentences.attempt(made)
     if key in state.batch_progress.rows:
         detail = sentences.reported(made, sentences.rows_in_batches(state.batch_progress[key]))
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
@@ -528,7 +533,8 @@ def _complete(
     state: State, resource: Resource, outcome: CleanupOutcome, ending: Ending, detail: Sentence, *, token: int = 0
 ) -> Resource | None:
     """Record the current cleanup as done. Return the resource with its next one due, or None after its last."""
-    actor, trash_until_ms = ending.actor if ending.cause is Cause.FINISHED else "", ending.trash_until_ms
+    actor = ending.actor if ending.cause is Cause.FINISHED else ""
+    trash_until_ms = ending.trash_until_ms
     is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)  # its keep has the row
     if state.batch_progress.rows and resource.interrupted is None:
         ending = row_batches.with_rows(state, resource, ending)

@@ -66,7 +66,8 @@ class FormatTooNew(Exception):
 
 def encode_batch(batch: Batch, *, lowest_format: bool = False) -> bytes:
     """`lowest_format`: write the lowest format that the batch needs, in place of its own."""
-    arrays, needed = list(map(_written, batch.operations)), batch.format
+    arrays = list(map(_written, batch.operations))
+    needed = batch.format
     if lowest_format:
         needed = _needed([forms.OF_TAG[tag] for tag in {each[0] for each in arrays}], batch.operations, batch.unix_ms)
     fields = (needed, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, arrays)

@@ -93,7 +93,8 @@ def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
         return is_awaited or (operation.resumes and _is_in_quarantine(state, operation.namespace))
     if not operation.generation and not operation.lost_generation:
         return False
-    key, session = (operation.namespace, operation.resource), state.sessions.get(operation.session_id)
+    key = (operation.namespace, operation.resource)
+    session = state.sessions.get(operation.session_id)
     holder = operation.holder if session is None else session.holder
     if key in state.resources and follows_restore(state, operation):
         return all(state.leases[each].holder != holder for each in state.resources[key].leases)

@@ -63,7 +63,8 @@ def note_heartbeat(state: State, session: Session) -> None:
 
 def close_is_news(state: State, session_id: str, stream_id: str) -> bool:
     """Whether the close of this stream would show an exit. A dying program's last call may void an earlier report."""
-    stream, session = state.streams.get(session_id), state.sessions.get(session_id)
+    stream = state.streams.get(session_id)
+    session = state.sessions.get(session_id)
     if stream is None or session is None or stream.stream_id != stream_id:
         return False
     if state.heard_ms(session) < stream.steady_ms:
@@ -176,7 +177,8 @@ def _pause_ms_max(stream: SessionStream | None, ttl_ms: int) -> int:
 
 def _note_span(state: State, name: str, span: Span) -> None:
     """Record when the holder of a loss went silent, unless a loss of about now has said about the same."""
-    old, window_ms = losses(state, name), state.namespaces[name].brake.window_ms
+    old = losses(state, name)
+    window_ms = state.namespaces[name].brake.window_ms
     step_ms = window_ms // SPANS_PER_WINDOW
     for each in reversed(old.spans):
         beyond_ms = max(span.lost_ms - each.lost_ms, each.from_ms - span.from_ms, span.to_ms - each.to_ms)
@@ -215,11 +217,14 @@ def silent_apart(state: State, recent: Mapping[str, Collection[str]]) -> set[Hol
         return set()
     apart: dict[HolderKey, bool] = {}
     for each in state.overdue.values():
-        name, key = each.namespace, (each.namespace, each.holder)
+        name = each.namespace
+        key = (each.namespace, each.holder)
         if name in recent and each.holder not in recent[name] and not each.is_idle:
-            window_ms, ttl_ms = state.namespaces[name].brake.window_ms, state.sessions[each.id].ttl_ms
+            window_ms = state.namespaces[name].brake.window_ms
+            ttl_ms = state.sessions[each.id].ttl_ms
             pause_ms = _pause_ms_max(state.streams.get(each.id), ttl_ms)
-            from_ms, to_ms = each.heard_ms - window_ms, each.heard_ms + pause_ms + window_ms
+            from_ms = each.heard_ms - window_ms
+            to_ms = each.heard_ms + pause_ms + window_ms
             is_near = any(span.from_ms <= to_ms and from_ms <= span.to_ms for span in chain(*spans))
             apart[key] = apart.get(key, True) and not (is_near and each.id in state.leases_by_session)
     return {key for key, is_apart in apart.items() if is_apart}
@@ -231,7 +236,8 @@ def note_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: boo
     Without a stream, a rolling deployment that kills looks the same. So only those count that came after the silence.
     """
     state.exits.discard(key)
-    name, after_ms = key[0], heard_ms
+    name = key[0]
+    after_ms = heard_ms
     if has_stream:
         after_ms = max(arrival_ms(state, key), heard_ms - ROLLOUT_MS)
     old = losses(state, name)

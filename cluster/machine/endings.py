@@ -59,7 +59,9 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What was deleted, or moved into the trash. None: not known."""
 
 
-RELEASED, EXPIRED, KEPT = Why(Cause.RELEASED), Why(Cause.EXPIRED), Why(Cause.KEPT)
+RELEASED = Why(Cause.RELEASED)
+EXPIRED = Why(Cause.EXPIRED)
+KEPT = Why(Cause.KEPT)
 
 
 def why_of(resource: Resource) -> Why:

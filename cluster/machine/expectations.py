@@ -46,13 +46,18 @@ def end_by_leases(state: State, resource: Resource) -> Obstacle:
     ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
     if (of_lease := kinds.of(state, last)) is TICKET:
-        kind, event = Wait.TICKET, Wait.TICKET.words
+        kind = Wait.TICKET
+        event = Wait.TICKET.words
     elif silence := overdue.silence_of(state, last.session_id):
-        kind, event, deadline_ms = Wait.SILENT, f"the wait for the silent holder {last.holder} ends", silence.until_ms
+        kind = Wait.SILENT
+        event = f"the wait for the silent holder {last.holder} ends"
+        deadline_ms = silence.until_ms
     elif of_lease is HEARTBEAT:
-        kind, event = Wait.LEASE, f"{last.holder} stops renewing its lease"
+        kind = Wait.LEASE
+        event = f"{last.holder} stops renewing its lease"
     else:
-        kind, event = Wait.TIMER, f"the timer of {last.holder} ends"
+        kind = Wait.TIMER
+        event = f"the timer of {last.holder} ends"
     return Obstacle(
         kind, _then_grace(state, resource, event), resources.grace_ends_ms(state, resource, deadline_ms + 1)
     )

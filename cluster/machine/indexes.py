@@ -362,7 +362,9 @@ class TargetIndex:
             folder = target.rpartition("/")[0]
             if self._around[0] != folder:
                 self._count_below(self._around[1], self._gained)
-                self._around, self._gained, self._is_clear = (folder, [*map(_hash, containers(target))]), 0, False
+                self._around = (folder, [*map(_hash, containers(target))])
+                self._gained = 0
+                self._is_clear = False
             self._latest = (target, _hash(target))
         return self._latest[1]
 
@@ -450,7 +452,8 @@ class ReadyIndex:
         return resource.name in self.queues(resource.namespace, _host_of(resource)).get(queue_of(resource), ())
 
     def add(self, resource: Resource) -> None:
-        queue, host = queue_of(resource), _host_of(resource)
+        queue = queue_of(resource)
+        host = _host_of(resource)
         queues = self._queues.setdefault(host, {}).setdefault(resource.namespace, {})
         if (names := queues.get(queue)) is None:
             names = queues[queue] = OrderedDict()
@@ -459,7 +462,8 @@ class ReadyIndex:
             self._count(queue.handler, host, 1)
 
     def discard(self, resource: Resource) -> None:
-        queue, host = queue_of(resource), _host_of(resource)
+        queue = queue_of(resource)
+        host = _host_of(resource)
         try:
             namespaces = self._queues[host]
             queues = namespaces[resource.namespace]
@@ -613,7 +617,8 @@ class Agenda:
         return self._count
 
     def push(self, lane: Lane, deadline_ms: int, kind: TimerKind, key: TimerKey) -> None:
-        moment, keys_at = deadline_ms << KIND_BITS | kind, self._keys[lane]
+        moment = deadline_ms << KIND_BITS | kind
+        keys_at = self._keys[lane]
         keys = keys_at.get(moment)
         if keys is None:
             keys_at[moment] = key
@@ -798,7 +803,8 @@ class Timers:
         """Drop obsolete entries once they outnumber the `living` things. The work follows recent additions."""
         if self._new:
             self._push_new()
-        step, self._added = TIDY_STEP + 2 * self._added, 0
+        step = TIDY_STEP + 2 * self._added
+        self._added = 0
         if not self._tidying:
             if len(self._agenda) <= 2 * living + TIDY_MIN:
                 return
@@ -812,7 +818,8 @@ class Timers:
                 self._moved[kind].add(key)
                 self._agenda.push(lane, deadline_ms, kind, key)
         if not self._old:
-            self._tidying, self._moved = False, {}
+            self._tidying = False
+            self._moved = {}
 
     def entries(self) -> list[Timer]:
         """All entries, obsolete ones included, in no order."""

@@ -62,7 +62,8 @@ class BlockIndex:
 
     def remove(self, fingerprint: bytes, number: int) -> None:
         place = fingerprint[0] << 8 | fingerprint[1]
-        bucket, size = self._buckets[place], self.PAIR.size
+        bucket = self._buckets[place]
+        size = self.PAIR.size
         start = _find(bucket, self.PAIR.pack(fingerprint[2:], number), size)
         assert start >= 0, "every fingerprint of a block is in the index"
         self._buckets[place] = bucket[:start] + bucket[start + size :]
@@ -73,7 +74,8 @@ class BlockIndex:
 
     def numbers(self, fingerprint: bytes) -> Iterator[int]:
         """In the order in which they were added. Later changes do not affect the iterator."""
-        bucket, size = self._buckets[fingerprint[0] << 8 | fingerprint[1]], self.PAIR.size
+        bucket = self._buckets[fingerprint[0] << 8 | fingerprint[1]]
+        size = self.PAIR.size
         start = -size
         while (start := _find(bucket, fingerprint[2:4], size, start + size)) >= 0:
             yield self.PAIR.unpack_from(bucket, start)[1]
@@ -217,8 +219,10 @@ class KeepTable(Table[int, KeepBlock]):
         """Remove the keep at byte `start`, and the folders that only it was in."""
         assert self._index is not None, "a table with a block has its index"
         keep = Keep._make(KEEP.unpack_from(block.keeps, start))
-        keeps, folders = block.keeps[:start] + block.keeps[start + KEEP.size :], block.folders
-        gone, folder = {keep.name, keep.target} - {NOTHING}, keep.folder
+        keeps = block.keeps[:start] + block.keeps[start + KEEP.size :]
+        folders = block.folders
+        gone = {keep.name, keep.target} - {NOTHING}
+        folder = keep.folder
         while (
             folder != NOTHING
             and _find(keeps, folder, KEEP.size, 2 * FINGERPRINT_BYTES) < 0
@@ -226,7 +230,8 @@ class KeepTable(Table[int, KeepBlock]):
         ):
             gone.add(folder)
             at = _find(folders, folder, FOLDER.size)
-            folder, folders = FOLDER.unpack_from(folders, at)[1], folders[:at] + folders[at + FOLDER.size :]
+            folder = FOLDER.unpack_from(folders, at)[1]
+            folders = folders[:at] + folders[at + FOLDER.size :]
         left = replace(block, keeps=keeps, folders=folders)
         for each in gone:
             if not _contains(left, each):

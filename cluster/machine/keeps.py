@@ -51,7 +51,9 @@ class KeepFacts:
 
 
 def facts(state: State) -> KeepFacts:
-    keeping, table, restore = state.keeping, state.keeps, state.restores.get(state.incarnation)
+    keeping = state.keeping
+    table = state.keeps
+    restore = state.restores.get(state.incarnation)
     if keeping is None:
         return KeepFacts()
     return KeepFacts(
@@ -296,7 +298,8 @@ def note_reader(state: State, key: ResourceKey) -> None:
 def may_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[CleanupSpec]) -> Refused | None:
     """Refuse if only other namespaces keep a target, or if it is being read or is kept under another name."""
     key = (operation.namespace, operation.resource)
-    namespace, own = key[0], state.readings.get(key)
+    namespace = key[0]
+    own = state.readings.get(key)
     for each in cleanups:
         fingerprints = _of_target(state, each.target)
         keepers = chain.from_iterable(_keepers(state, fingerprint) for fingerprint in fingerprints)

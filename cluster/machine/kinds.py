@@ -57,7 +57,8 @@ def note_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
     """Record what a renewal with this TTL makes of a lease without a session. Its deadline is left to the caller."""
     kind, renewal = (lease.kind, lease.renewal) if lease.kind else _migration(state, lease)
     if kind is not TICKET and renewal is not _PROMISED:
-        kind, renewal = after_renewal(ttl_ms), Renewal.SEEN
+        kind = after_renewal(ttl_ms)
+        renewal = Renewal.SEEN
         if kind is HEARTBEAT and (key := (lease.namespace, lease.holder)) not in state.timer_renewers.rows:
             state.timer_renewers.put(key, Marked(*key))
     return _record(state, lease, kind, renewal)

@@ -86,7 +86,9 @@ RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
 RELEASES = (EndReason.RELEASED, EndReason.KEPT)
 # Python 3.11 takes as long to look up an enum's member as to call a function.
 _ACTIVE = LeaseState.ACTIVE
-_ACQUIRED, _EXPIRED, _RELEASED = EventType.LEASE_ACQUIRED, EventType.LEASE_EXPIRED, EventType.LEASE_RELEASED
+_ACQUIRED = EventType.LEASE_ACQUIRED
+_EXPIRED = EventType.LEASE_EXPIRED
+_RELEASED = EventType.LEASE_RELEASED
 _NO_KIND = (None, Renewal.UNRECORDED)
 _shared: Callable[[int], int] = lru_cache(maxsize=16)(int)
 """Lets neighbouring leases share equal integers, which take 32 bytes each."""
@@ -202,7 +204,8 @@ def _forget_earlier_lives(state: State, operation: AcquireLease) -> None:
     quarantine lasts, because nothing was cleaned until then. Whatever was leased since, is held, or is in another
     namespace stays. If that has another name, the holder cannot join it, so it gets a hold.
     """
-    generation, key = operation.lost_generation, (operation.namespace, operation.resource)
+    generation = operation.lost_generation
+    key = (operation.namespace, operation.resource)
     cleanups = (operation.cleanup, *operation.later) if operation.cleanup else ()
     owners = [owner.key for each in cleanups for owner in resources.overlapping(state, each.target)]
     for each_key in dict.fromkeys((key, *owners)):
@@ -234,12 +237,18 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     remaining: list[int] = []
     refusals: list[tuple[int, Refused]] = []
     prolonged: dict[str, Lease] = {}
-    leases, namespace, clock_ms = state.leases.rows, operation.namespace, state.clock_ms
-    braked, renewers = brakes.listens(state, namespace), brakes.renewers(state, namespace)
-    caller, marks = operation.caller, state.lockouts.rows
+    leases = state.leases.rows
+    namespace = operation.namespace
+    clock_ms = state.clock_ms
+    braked = brakes.listens(state, namespace)
+    renewers = brakes.renewers(state, namespace)
+    caller = operation.caller
+    marks = state.lockouts.rows
     has_kinds = state.features.lease_kinds
     expires_ms = 0 if caller is None else caller.expires_unix_ms
-    latest_ttl_ms, deadline_ms, holder = 0, 0, ""
+    latest_ttl_ms = 0
+    deadline_ms = 0
+    holder = ""
     for position, lease_id in enumerate(operation.lease_ids):
         lease = leases.get(lease_id)
         if lease is None or lease.namespace != namespace or lease.session_id:
@@ -251,7 +260,8 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             continue
         ttl_ms = operation.ttl_ms or lease.ttl_ms
         if ttl_ms != latest_ttl_ms:  # leases that are renewed together share one integer
-            latest_ttl_ms, deadline_ms = ttl_ms, clock_ms + ttl_ms
+            latest_ttl_ms = ttl_ms
+            deadline_ms = clock_ms + ttl_ms
         if deadline_ms < lease.deadline_ms:
             if _was_delayed(state, operation, lease.deadline_ms - lease.ttl_ms, 0):
                 remaining.append(lease.deadline_ms - clock_ms)
@@ -348,7 +358,9 @@ def _release(
     state: State, lease: Lease, operation: ReleaseLeases | ReleaseHolder, reason: EndReason, *, keep: bool = False
 ) -> None:
     """A holder may rely until the deadline on a lease that somebody else releases. Nobody relies on a ticket."""
-    relied_until_ms, detail, why = 0, NOTHING, endings.RELEASED
+    relied_until_ms = 0
+    detail = NOTHING
+    why = endings.RELEASED
     is_unanswered = isinstance(operation, ReleaseLeases) and operation.unanswered
     if operation.on_behalf:
         is_ticket = state.features.lease_kinds and kinds.of(state, lease) is TICKET
@@ -368,7 +380,8 @@ def _promised_ms(state: State, lease: Lease) -> int:
 def end_with_session(state: State, lease: Lease) -> None:
     """End a lease with the reason and time of its session's end."""
     over = state.draining[lease.session_id]
-    reason, why = EndReason.SESSION_EXPIRED, endings.EXPIRED
+    reason = EndReason.SESSION_EXPIRED
+    why = endings.EXPIRED
     if over.reason is not EndReason.EXPIRED:
         reason = EndReason.SESSION_CLOSED
         why = Why(Cause.REVOKED, over.actor) if over.relied_until_ms else endings.RELEASED
@@ -556,7 +569,8 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
 def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
     remaining: list[int] = []
     refusals: list[tuple[int, Refused]] = []
-    namespace, caller = operation.namespace, operation.caller
+    namespace = operation.namespace
+    caller = operation.caller
     for position, session_id in enumerate(operation.session_ids):
         session = state.sessions.rows.get(session_id)
         if session is None or session.namespace != namespace:

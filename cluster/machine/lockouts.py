@@ -91,7 +91,8 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
     why = sentences.holder_refused(refusal.grant)
     for key, about in _unmarked(state, refusal):
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
-        kind, namespace = EventType.HOLDER_REFUSED, refusal.namespace
+        kind = EventType.HOLDER_REFUSED
+        namespace = refusal.namespace
         if about is None:
             state.emit(kind, namespace, holder=refusal.holder, detail=why)
         elif isinstance(about, Lease):
@@ -130,7 +131,8 @@ def _unheld_losses(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
     """Only one hold waits for a name. That of a keep says more."""
     hold_id = KEEP_REFUSED_HOLD if refusal.keep else REFUSED_HOLD
     for name in refusal.lost if quarantine.is_recent(state) else ():
-        resource, known = state.resources.get(key := (refusal.namespace, name)), state.awaited_holds.get(key)
+        resource = state.resources.get(key := (refusal.namespace, name))
+        known = state.awaited_holds.get(key)
         if resource is not None and resource.cleanup is not None:
             is_needed = _needs(state, resource, hold_id)
         else:
@@ -153,7 +155,8 @@ def _cause_is_news(state: State, cause: LockoutCause) -> bool:
 
 
 def _unmarked_prefixes(state: State, refusal: NoteRefusal) -> list[str]:
-    namespace, since_ms = refusal.namespace, state.clock_ms - HOLDER_AGAIN_MS
+    namespace = refusal.namespace
+    since_ms = state.clock_ms - HOLDER_AGAIN_MS
     return [
         prefix
         for prefix in refusal.prefixes
@@ -210,7 +213,8 @@ def _unmarked(state: State, refusal: NoteRefusal) -> Iterator[tuple[str, Lease |
 
 def _just_expired(state: State, refusal: NoteRefusal) -> Iterator[EndedLease]:
     """A caller that knows an id, or has proved its holder's name, may come at any time: the grace is there for it."""
-    ended, lately_ms = state.ended_leases.rows, state.clock_ms - LATE_MS_MAX
+    ended = state.ended_leases.rows
+    lately_ms = state.clock_ms - LATE_MS_MAX
     oldest_ms = 0 if state.features.wide_lockouts else lately_ms
     found = [ended[each] for each in refusal.lease_ids if each in ended]
     named = {*refusal.session_ids, *(each.session_id for each in found)}
@@ -261,7 +265,9 @@ def is_refused(state: State, session: Session) -> bool:
 
 def _mark_of_many(state: State, about: Lease | Session, key: str, since_ms: int) -> Lockout | None:
     """A mark since `since_ms` on its holder, on a prefix of that, or on all who connect as it did."""
-    namespace, holder, own = about.namespace, about.holder, state.lockouts.get(key)
+    namespace = about.namespace
+    holder = about.holder
+    own = state.lockouts.get(key)
     keys = [_holder_key(namespace, holder)]
     if _refused_since(state, _any_prefix_key(namespace), since_ms):
         keys += [_prefix_key(namespace, holder[:end]) for end in range(len(holder) + 1)]
@@ -276,9 +282,11 @@ def _mark_of_many(state: State, about: Lease | Session, key: str, since_ms: int)
 def hold_if_locked_out(state: State, lease: Lease) -> None:
     """Call it just before the lease expires."""
     if lease.session_id:
-        key, since_ms = session_key(lease.session_id), state.draining[lease.session_id].ended_ms
+        key = session_key(lease.session_id)
+        since_ms = state.draining[lease.session_id].ended_ms
     else:
-        key, since_ms = lease.id, lease.deadline_ms - lease.ttl_ms
+        key = lease.id
+        since_ms = lease.deadline_ms - lease.ttl_ms
     known = _mark_of_many(state, lease, key, since_ms) or state.lockouts.get(key)
     if known is None:
         return

@@ -121,7 +121,8 @@ class Machine(Queries):
 
     def takes_back(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
         """Whether an acquire names a generation, and is either a comeback or too late for one."""
-        state, key = self._state, (namespace, name)
+        state = self._state
+        key = (namespace, name)
         holder = state.sessions[session_id].holder if session_id in state.sessions else holder
         is_back = bool(comebacks.expired_lease(state, key, generation, holder))
         return is_back or comebacks.is_too_late(state, key, generation)
@@ -153,7 +154,8 @@ class Machine(Queries):
         apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         state.digest.keep_up()
-        endings, state.endings = tuple(state.endings), []
+        endings = tuple(state.endings)
+        state.endings = []
         return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings, sweep_behind=behind)
 
     @override

@@ -244,7 +244,8 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
 
 
 def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refused:
-    node_id, digest = operation.node_id, operation.digest
+    node_id = operation.node_id
+    digest = operation.digest
     if node_id not in state.members:
         return Refused(Reason.MEMBER_UNKNOWN, f"{node_id!r} is not a member of cluster {state.cluster_id!r}")
     noted = state.digest_notes.get(operation.index)

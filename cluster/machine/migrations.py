@@ -49,10 +49,12 @@ def _restart_brakes(state: State) -> None:
     """Start the time limit of engaged brakes now, and cap the wait after a release."""
     latest_ms = state.passed_ms(brakes.RETURN_MS_MAX)
     for each in list(state.namespaces.values()):
-        since_ms, wait_ms = state.clock_ms if each.brake_engaged else 0, min(each.cleanups_not_before_ms, latest_ms)
+        since_ms = state.clock_ms if each.brake_engaged else 0
+        wait_ms = min(each.cleanups_not_before_ms, latest_ms)
         state.namespaces.put(each.name, replace(each, brake_since_ms=since_ms, cleanups_not_before_ms=wait_ms))
     if (fleet := state.fleet) is not None:
-        since_ms, wait_ms = state.clock_ms if fleet.engaged else 0, min(fleet.cleanups_not_before_ms, latest_ms)
+        since_ms = state.clock_ms if fleet.engaged else 0
+        wait_ms = min(fleet.cleanups_not_before_ms, latest_ms)
         state.fleet = replace(fleet, since_ms=since_ms, cleanups_not_before_ms=wait_ms)
 
 

@@ -49,12 +49,16 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         Trailing added fields are omitted while they have their defaults. A node that does not know them can then read
         the record, and computes the same digest.
         """
-        fields, always = astuple(self), self.FIELDS_ALWAYS
+        fields = astuple(self)
+        always = self.FIELDS_ALWAYS
         if not always:
             return fields
-        defaults, end, last = self.__struct_defaults__, len(fields), -1
+        defaults = self.__struct_defaults__
+        end = len(fields)
+        last = -1
         while end > always and fields[last] == defaults[last]:
-            end, last = end - 1, last - 1
+            end = end - 1
+            last = last - 1
         return fields[:end]
 
 
@@ -76,7 +80,10 @@ class ResourceState(StrEnum):
 
 
 # For hot paths: Python 3.11 takes as long to look up an enum's member as to call a function.
-LIVE, ORPHANED, DUE, CLAIMED = ResourceState.LIVE, ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED
+LIVE = ResourceState.LIVE
+ORPHANED = ResourceState.ORPHANED
+DUE = ResourceState.DUE
+CLAIMED = ResourceState.CLAIMED
 DEAD_LETTER = ResourceState.DEAD_LETTER
 
 
@@ -146,7 +153,8 @@ class CleanupOutcome(StrEnum):
     """Its target is kept. Only the outcomes of steps have this value."""
 
 
-KEPT, ALREADY_GONE = CleanupOutcome.KEPT, CleanupOutcome.ALREADY_GONE
+KEPT = CleanupOutcome.KEPT
+ALREADY_GONE = CleanupOutcome.ALREADY_GONE
 
 Outcomes = tuple[CleanupOutcome, ...]
 """How a resource's cleanups ended, in their order. Feature level 8."""

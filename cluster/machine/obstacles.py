@@ -166,7 +166,8 @@ def may_continue(state: State, key: ResourceKey, token: int) -> bool:
 
 def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
     """The ready queues of a namespace whose first cleanup no stop holds. The caller checks sweep and breakers."""
-    queues, namespace = state.ready.queues(name, host), state.namespaces[name]
+    queues = state.ready.queues(name, host)
+    namespace = state.namespaces[name]
     if not _stops_in(state, namespace):
         return list(queues)
     if _stops_in(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
@@ -248,7 +249,8 @@ def _imposed(state: State, resource: Resource) -> Iterator[Obstacle]:
 
 def _held(state: State, resource: Resource, hold: Hold) -> Obstacle:
     """A hold that ends by itself is an obstacle until the grace after it is over."""
-    name, reason = f"hold {hold.id!r}{hold.actor and ' by '}{hold.actor}", hold.reason or "no reason given"
+    name = f"hold {hold.id!r}{hold.actor and ' by '}{hold.actor}"
+    reason = hold.reason or "no reason given"
     if (until_ms := dict(resource.hold_ends).get(hold.id)) is None:
         return Obstacle(Wait.HOLD, f"{name} forbids it: {reason}")
     return Obstacle(
@@ -273,8 +275,10 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
     def until(ends_ms: int) -> int:
         return min(ends_ms, brakes.limit_ms(state, resource) or ends_ms)
 
-    namespace, stops = state.namespaces[resource.namespace], stops_of(state, resource)
-    own, released = f"the brake of namespace {namespace.name!r}", "was released, and holders may still come back"
+    namespace = state.namespaces[resource.namespace]
+    stops = stops_of(state, resource)
+    own = f"the brake of namespace {namespace.name!r}"
+    released = "was released, and holders may still come back"
     if state.cleanups_paused:
         reason = sentences.read_pause_reason(state.cleanups_pause_reason)
         yield Obstacle(Wait.PAUSED, f"cleanups of the whole cluster are paused: {reason}")
@@ -339,7 +343,8 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
 
 
 def _leased(state: State, leases: list[Lease]) -> Obstacle:
-    counts, parts = Counter(kinds.of(state, each) for each in leases), []
+    counts = Counter(kinds.of(state, each) for each in leases)
+    parts = []
     if beating := counts.pop(HEARTBEAT, 0):
         parts.append(f"{counted(beating, 'lease')}, until renewals stop")
     for kind, count in sorted(counts.items()):

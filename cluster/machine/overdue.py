@@ -189,7 +189,8 @@ def silence_of(state: State, session_id: str) -> Silence | None:
     if session_id not in state.overdue.rows:
         return None
     session = state.sessions[session_id]
-    heard_ms, until_ms = state.heard_ms(session), _waited_until_ms(state, session)
+    heard_ms = state.heard_ms(session)
+    until_ms = _waited_until_ms(state, session)
     is_waiting = session_id in state.leases_by_session and session.deadline_ms > state.clock_ms + session.ttl_ms
     if state.features.silence_waits and is_waiting and lockouts.is_refused(state, session):
         until_ms = session.deadline_ms  # a refusal does not end a wait that has begun

@@ -78,7 +78,8 @@ def may_end_early(state: State, namespace: str) -> bool:
     """Whether `end_early` would change anything."""
     if namespace in state.doubts:
         return True
-    wait, cluster = _wait(state, namespace), state.quarantine
+    wait = _wait(state, namespace)
+    cluster = state.quarantine
     if wait is None or cluster is None or _left_ms(state, wait) is None:
         return False
     return wait.wait_ms > min(cluster.wait_ms, RETURN_MS)

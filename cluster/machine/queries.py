@@ -394,7 +394,8 @@ class Queries:
         """
         if features.format_of(operations) == features.LEVEL_OLDEST:
             return None
-        members, used = tuple(self._state.members.values()), self._state.level_used
+        members = tuple(self._state.members.values())
+        used = self._state.level_used
         return next((why for each in operations if (why := features.not_enabled(members, used, each))), None)
 
     def digest_notes(self) -> tuple[DigestNote, ...]:
@@ -614,7 +615,8 @@ class Queries:
     def owners(self, namespace: str, ids: Iterable[str]) -> list[str | None]:
         """The holder of each lease or session, ended ones included; None if the namespace has no such id."""
         state = self._state
-        lease, session = state.leases.rows.get, state.sessions.rows.get
+        lease = state.leases.rows.get
+        session = state.sessions.rows.get
 
         def ended(key: str) -> EndedLease | EndedSession | None:
             return state.ended_leases.get(key) or state.draining.get(key) or state.ended_sessions.get(key)
@@ -775,7 +777,8 @@ class Queries:
         key = (namespace, name)
         record = state.resources.get(key) or state.tombstones.get(key)
         events = _events_of(state, namespace, name, record)
-        embargo, kept_ms = state.embargoes.get(key), keeps.name_kept_ms(state, *key)
+        embargo = state.embargoes.get(key)
+        kept_ms = keeps.name_kept_ms(state, *key)
         if record is None and not events and embargo is None and kept_ms is None:
             return None
         ended = deque(
@@ -821,10 +824,13 @@ class Queries:
         self, wanted: ResourceFilter, text: str, after: int, limit: int, matches: Callable[[Resource], bool]
     ) -> tuple[Page[Resource], int]:
         """Those of `resources` with the text in their name, a label or a holder, and how many were compared."""
-        of_generation, leases = self._state.resources.of_generation, self._state.leases.rows
-        text, states = fold(text), set(wanted.states or ResourceState)
+        of_generation = self._state.resources.of_generation
+        leases = self._state.leases.rows
+        text = fold(text)
+        states = set(wanted.states or ResourceState)
         found: list[Resource] = []
-        parts_left, compared = SCANNED_ROWS_MAX * PARTS_PER_ROW, 0
+        parts_left = SCANNED_ROWS_MAX * PARTS_PER_ROW
+        compared = 0
         for generation in self._resource_candidates(wanted.namespace, states, wanted.prefix, after):
             if parts_left <= 0:
                 return Page(tuple(found), after), compared
@@ -843,7 +849,8 @@ class Queries:
 
     def some_leases(self, resource: Resource, text: str, clock_ms: int) -> list[LeaseView]:
         """A few of its leases, those whose holder contains the text first."""
-        state, text = self._state, fold(text)
+        state = self._state
+        text = fold(text)
         leases = [state.leases.rows[key] for key in resource.leases[: None if text else LEASES_LISTED_MAX]]
         leases.sort(key=lambda each: text not in fold(each.holder))
         return [view_lease(state, each, clock_ms) for each in leases[:LEASES_LISTED_MAX]]

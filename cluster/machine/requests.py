@@ -65,12 +65,19 @@ LEASE, SESSION, OUTCOME = "lease:", "session:", "outcome:"
 def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outcome]) -> Outcome:
     """Apply an operation that has a request id, or repeat its first answer. A refusal is not remembered."""
     if isinstance(operation, AcquireLease):
-        caller, kind, made = operation.holder or operation.session_id, LEASE, operation.lease_id
+        caller = operation.holder or operation.session_id
+        kind = LEASE
+        made = operation.lease_id
     elif isinstance(operation, OpenSession):
-        caller, kind, made = operation.holder, SESSION, operation.session_id
+        caller = operation.holder
+        kind = SESSION
+        made = operation.session_id
     else:
-        caller, kind, made = operation.actor, OUTCOME, ""
-    key, payload = (operation.namespace, caller, operation.request_id), payload_hash(operation)
+        caller = operation.actor
+        kind = OUTCOME
+        made = ""
+    key = (operation.namespace, caller, operation.request_id)
+    payload = payload_hash(operation)
     if not made and isinstance(operation, SettleCleanup) and state.features.all_verdicts:
         known = state.requests.get(key)
         if known is None or known.payload_hash != payload:  # during an upgrade, attempts may come in either form
@@ -121,7 +128,8 @@ def payload_hash(operation: Repeatable) -> int:
 
 def too_old(state: State, operation: ClientOperation) -> Refused | None:
     """Refuse an operation that was delayed for longer than answers are kept, or than its caller waited."""
-    age_ms, age_ms_max = state.clock_ms - operation.entered_ms, state.bounds.request_age_ms_max
+    age_ms = state.clock_ms - operation.entered_ms
+    age_ms_max = state.bounds.request_age_ms_max
     if age_ms > UNGUARDING_AGE_MS_MAX and state.features.delay_checks and _unguards(operation):
         age_ms_max = min(age_ms_max, UNGUARDING_AGE_MS_MAX)
     if age_ms <= age_ms_max:

@@ -91,7 +91,8 @@ def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refu
 
 
 def _may_name_cleanups(state: State, operation: AcquireLease, resource: Resource) -> Refused | None:
-    asked, present = _asked_cleanups(operation), resource.cleanups
+    asked = _asked_cleanups(operation)
+    present = resource.cleanups
     if (kept := state.kept.get(resource.key)) is not None:
         if operation.unkeep or any(keeps.is_kept(state, each.target) for each in asked):
             owned = {each.target for each in present}
@@ -254,7 +255,8 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
 
 def _join(state: State, operation: AcquireLease, resource: Resource, lease: Lease) -> Resource:
     """The first cleanups that a resource is given stay, unless it has been kept since."""
-    key, asked = resource.key, _asked_cleanups(operation)
+    key = resource.key
+    asked = _asked_cleanups(operation)
     if key in state.kept.rows and (operation.unkeep or not all(keeps.is_kept(state, each.target) for each in asked)):
         state.kept.pop(key)  # the memory protects the targets that stay kept
         keeps.note_reader(state, key)
@@ -448,10 +450,12 @@ def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tup
 
 
 def _no_room_for_hold(state: State, operation: PlaceHold, holds: tuple[Hold, ...]) -> Refused | None:
-    most, who = state.bounds.holds_per_resource_max, f"resource {operation.resource!r}"
+    most = state.bounds.holds_per_resource_max
+    who = f"resource {operation.resource!r}"
     if len(holds) >= most:
         return over_quota(who, "holds_per_resource_max", most, raise_limit(state))
-    share, own = max(1, most // HOLD_SHARES), sum(each.actor == operation.actor for each in holds)
+    share = max(1, most // HOLD_SHARES)
+    own = sum(each.actor == operation.actor for each in holds)
     if operation.caller is None or (own < share and len(holds) < most - share):
         return None
     rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {raise_limit(state)}"
@@ -525,14 +529,17 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         for silence in overdue.silences(state, resource)[:1]:
             why, values["advice"] = f"{why}; {silence.told(state.clock_ms)}", silence.advice
         return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=tuple(values.items()))
-    why, advice, left = "", "", resource.cleanups_left
+    why = ""
+    advice = ""
+    left = resource.cleanups_left
     if not state.will_be_cleaned(resource):
         why = "has no cleanup, or was kept"
     elif resource.state is not ORPHANED and not state.features.waiting_erasures:
         advice = "cleanup retry"
         why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `{advice}`"
     elif keeps.surrounds_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(left):
-        why, advice = f"is kept, or contains something kept; erase it with `{UNKEEP}`", UNKEEP
+        why = f"is kept, or contains something kept; erase it with `{UNKEEP}`"
+        advice = UNKEEP
     if why:
         metadata = (("state", resource.state.value), ("advice", advice))
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
@@ -548,7 +555,8 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
 
 def retime(state: State, progress: Retiming) -> None:
     """Apply a namespace's new minimum grace to a bounded number of orphans. Its cleanups wait until all have it."""
-    namespace, most = progress.namespace, state.bounds.expirations_per_batch_max
+    namespace = progress.namespace
+    most = state.bounds.expirations_per_batch_max
     states = (ORPHANED, DUE)
     waiting = heapq.merge(*(state.generations.after((namespace, each), progress.after) for each in states))
     chosen = list(islice(waiting, most))

@@ -50,7 +50,8 @@ D = TypeVar("D", Lease, Session)
 
 def begin_incarnation(state: State, succession: Succession) -> None:
     """Begin the next incarnation in `state`. Its number must be higher, and at most `INCARNATION_MAX`."""
-    incarnation, incarnation_id = succession.incarnation, succession.incarnation_id
+    incarnation = succession.incarnation
+    incarnation_id = succession.incarnation_id
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
     assert succession.members, "somebody begins it"
     state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)

@@ -150,7 +150,8 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
     header = header_in(next(chunks, b""), level)
     state = State()
     load_header(state, header)
-    tables, count = Loader(state), 1
+    tables = Loader(state)
+    count = 1
     for chunk in chunks:
         kind, rows = open_chunk(chunk, level)
         if kind == ChunkKind.END:
@@ -391,7 +392,8 @@ class Loader:
 
     def load(self, kind: int, rows: list[Row]) -> None:
         """Put one chunk's rows into their table. Raises `Unreadable` for misplaced or inconsistent rows."""
-        state, table = self.state, self._tables.get(kind)
+        state = self.state
+        table = self._tables.get(kind)
         special: dict[int, Callable[[list[Row]], None]] = {
             state.leases.number: self._load_leases,
             state.sessions.number: self._load_sessions,
@@ -432,7 +434,8 @@ class Loader:
             raise Unreadable(f"a snapshot contradicts itself: {error}") from error
 
     def _load_leases(self, rows: list[Lease]) -> None:
-        leases, share = self.state.leases, self._texts.setdefault
+        leases = self.state.leases
+        share = self._texts.setdefault
         tokens = [row.token for row in rows]
         _check_rising(leases.last(), tokens)
         for row in rows:
@@ -446,7 +449,8 @@ class Loader:
         _index_leases(self.state, rows)
 
     def _load_sessions(self, rows: list[Session]) -> None:
-        sessions, share = self.state.sessions, self._texts.setdefault
+        sessions = self.state.sessions
+        share = self._texts.setdefault
         tokens = [row.token for row in rows]
         _check_rising(sessions.last(), tokens)
         for row in rows:
@@ -458,7 +462,8 @@ class Loader:
 
     def _load_resources(self, rows: list[msgspec.Raw]) -> None:
         """The rows stay encoded: the table holds the same bytes as a snapshot."""
-        state, share = self.state, self._texts.setdefault
+        state = self.state
+        share = self._texts.setdefault
         encoded = [bytes(row) for row in rows]
         outlines, others = _outlined(encoded)
         generations = [each.generation for each in outlines]
@@ -480,7 +485,8 @@ class Loader:
 
     def _known_between(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
         """Interning maps of the resource names and tokens of the leases in this range."""
-        names, numbers = dict[str, str](), dict[int, int]()
+        names = dict[str, str]()
+        numbers = dict[int, int]()
         while self._lease_chunks and self._lease_chunks[0][0][-1] < generations[0]:
             self._lease_chunks.popleft()
         for tokens, resources in self._lease_chunks:

@@ -24,7 +24,8 @@ class Standing(Enum):
 
 def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
     """The standing of each target. The cost follows their depth, not the size of the state."""
-    owned, has_keeps = state.targets, bool(state.keeps.rows)
+    owned = state.targets
+    has_keeps = bool(state.keeps.rows)
     is_kept = cache(partial(keeps.is_kept, state))  # neighbours share their folders
 
     def standing(cleanup: CleanupSpec) -> Standing:

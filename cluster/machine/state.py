@@ -118,7 +118,10 @@ EVENTS_PER_CHRONICLE_MAX = 24
 """The oldest events go first."""
 
 # Python 3.11 takes as long to look up an enum's member as to call a function.
-_LEASE, _CLEANUP_DUE, _CLAIM, _EMBARGO = TimerKind.LEASE, TimerKind.CLEANUP_DUE, TimerKind.CLAIM, TimerKind.EMBARGO
+_LEASE = TimerKind.LEASE
+_CLEANUP_DUE = TimerKind.CLEANUP_DUE
+_CLAIM = TimerKind.CLAIM
+_EMBARGO = TimerKind.EMBARGO
 _AWAITED = Revival.AWAITED
 _WAITS = {ORPHANED: Wait.CONTAINS_KEPT, CLAIMED: Wait.CLAIM, DEAD_LETTER: Wait.DEAD_LETTER}
 
@@ -408,7 +411,8 @@ class State:
 
     def use_level(self, level: int) -> None:
         """Raise the level that is used. It never falls."""
-        before, self.features = self.features, features.at(max(level, self.level_used))
+        before = self.features
+        self.features = features.at(max(level, self.level_used))
         if self.features.fair_sweep and not before.fair_sweep:
             self._split_timers()
 
@@ -477,7 +481,8 @@ class State:
         outcomes: Outcomes = (),
     ) -> Event:
         index = self.event_index = self.event_index + 1
-        events, at_ms = self.events, self.clock_ms
+        events = self.events
+        at_ms = self.clock_ms
         event = Event(
             index, at_ms, kind, namespace, resource, lease_id, session_id, holder, token, detail, outcome, outcomes
         )
@@ -622,7 +627,8 @@ class State:
 
     def index_resource(self, resource: Resource) -> None:
         """Update every index but that of targets."""
-        namespace, state = resource.namespace, resource.state
+        namespace = resource.namespace
+        state = resource.state
         self.resource_totals[namespace] += 1
         self.generations.add((namespace, state), resource.generation)
         if state is not LIVE:
@@ -756,7 +762,8 @@ class State:
         """When a due resource first fell due. If an older feature level has moved `due_ms`, the grace tells it."""
         if resource.first_due_ms:
             return resource.first_due_ms
-        answer, due_ms = self.answers.rows.get(resource.key), resource.due_ms
+        answer = self.answers.rows.get(resource.key)
+        due_ms = resource.due_ms
         is_moved = resource.claims > (resource.claim is not None) or (answer is not None and answer.since_ms < due_ms)
         if resource.state in (DUE, CLAIMED) and not is_moved:
             return due_ms
@@ -803,7 +810,8 @@ class State:
 
     def _split_timers(self) -> None:
         """Move each timer into a lane of its namespace."""
-        entries, self.timers = self.timers.entries(), Timers(self.deadline_of, fair=True)
+        entries = self.timers.entries()
+        self.timers = Timers(self.deadline_of, fair=True)
         for scheduled_ms, kind, key in entries:
             if not isinstance(key, str):
                 self.timers.schedule(scheduled_ms, kind, key, key[0])

@@ -45,7 +45,9 @@ from garbagetruck.cluster.machine.tables import ROW_BYTES, HistoryTable, Table
 R = TypeVar("R", bound=Record)
 
 # Python 3.11 takes as long to look up an enum's member as to call a function.
-_LEASE, _CLEANUP_DUE, _EXPIRED = TimerKind.LEASE, TimerKind.CLEANUP_DUE, EndReason.EXPIRED
+_LEASE = TimerKind.LEASE
+_CLEANUP_DUE = TimerKind.CLEANUP_DUE
+_EXPIRED = EndReason.EXPIRED
 
 
 def sweep(state: State) -> bool:

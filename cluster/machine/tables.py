@@ -102,7 +102,8 @@ class CreationOrder(Generic[K]):
             position += 1
             if position >= len(numbers) or numbers[position] != number:
                 block, position = self._place(number)
-                numbers, keys = self._numbers[block], self._keys[block]
+                numbers = self._numbers[block]
+                keys = self._keys[block]
             yield number, keys[position]
 
     def replace(self, number: int, key: K) -> K:
@@ -142,7 +143,8 @@ class CreationOrder(Generic[K]):
 
     def _shrink(self, block: int) -> None:
         """Drop an empty block, or merge a small one into the block before it."""
-        numbers, keys = self._numbers[block], self._keys[block]
+        numbers = self._numbers[block]
+        keys = self._keys[block]
         if numbers:
             if not block or len(self._numbers[block - 1]) + len(numbers) > BLOCK_KEYS_MAX // 2:
                 return
@@ -249,7 +251,9 @@ class TableView(Generic[K, Row]):
     def read(self, rows_max: int) -> list[Row]:
         """The next rows, oldest first; none when all were read. Costs what `rows_max` rows cost, whatever changed."""
         part: list[Row] = []
-        gone, aside, row_of = self._gone, self._aside, self._row_of
+        gone = self._gone
+        aside = self._aside
+        row_of = self._row_of
         living = self._order.after(self._read)
         number, key = next(living, NO_ROW)
         while len(part) < rows_max:
@@ -401,7 +405,8 @@ class PlainTable(BaseTable, Generic[K, R]):
     @override
     def catch_up(self) -> None:
         self._digest.total += self._hashes(self._added) - self._hashes(self._removed)
-        self._added, self._removed = [], []
+        self._added = []
+        self._removed = []
 
     @override
     def keep_up(self) -> None:
@@ -561,7 +566,8 @@ class HistoryTable(Table[K, R]):
     @override
     def pop(self, key: K) -> R:
         self.catch_up()
-        record, number = self.rows.pop(key), self._uncount(key)
+        record = self.rows.pop(key)
+        number = self._uncount(key)
         if self._view is not None:
             self._view.keep_gone(number, record)
         self._order.remove(number)
@@ -570,7 +576,8 @@ class HistoryTable(Table[K, R]):
     @override
     def catch_up(self) -> None:
         if self._new:
-            keys, self._new = self._new, []
+            keys = self._new
+            self._new = []
             numbers = self._numbers_for(keys)
             self._order.extend(numbers, keys)
             self._count(numbers, keys)
@@ -712,7 +719,9 @@ class DeadlineTable(Table[K, D]):
 
     def prolong(self, changed: dict[K, D]) -> None:
         """Replace records by ones that differ in TTL and deadline only."""
-        rows, salt, change = self.rows, self._salt, 0
+        rows = self.rows
+        salt = self._salt
+        change = 0
         if self._view is not None:
             for key in changed:
                 self._view.keep(rows[key].token, rows[key])
@@ -925,7 +934,8 @@ class ResourceTable(BaseTable):
 
     def _forget_decoded(self) -> None:
         self.catch_up()
-        self._decoded, self._decoded_bytes = {}, 0
+        self._decoded = {}
+        self._decoded_bytes = 0
 
     def of_generation(self, generation: int) -> Resource:
         """The resource of this generation, which must exist."""
@@ -996,7 +1006,8 @@ class ResourceTable(BaseTable):
     def catch_up(self) -> None:
         self._write_new()
         if self._changed:
-            changed, self._changed = self._changed, {}
+            changed = self._changed
+            self._changed = {}
             rows = [_encode(each.written()) for each in changed.values()]
             self._count(changed, list(map(self._rows.replace, changed, map(_name, changed.values()), rows)), rows)
 
@@ -1012,7 +1023,8 @@ class ResourceTable(BaseTable):
     def _write_new(self) -> None:
         """Remove the rows that are left over first: a new resource may have the name of one."""
         if self._gone:
-            gone, self._gone = self._gone, []
+            gone = self._gone
+            self._gone = []
             numbers = [each.generation for each in gone]
             self._count(numbers, list(map(self._rows.remove, numbers)), [])
             for each in gone:
@@ -1020,7 +1032,8 @@ class ResourceTable(BaseTable):
                 if self._view is not None:
                     self._view.note_gone(each.generation)
         if self._new:
-            new, self._new = self._new, {}
+            new = self._new
+            self._new = {}
             rows = [_encode(each.written()) for each in new.values()]
             self._rows.extend(list(new), map(_name, new.values()), rows)
             self._count((), [], rows)
@@ -1137,7 +1150,8 @@ class _RequestBlock:
         """Offsets: 0, then the end of each key and record."""
 
     def append(self, key: bytes, record: bytes) -> None:
-        rows, ends = self._rows, self._ends
+        rows = self._rows
+        ends = self._ends
         assert isinstance(rows, bytearray), "a full block takes no more"
         rows += key
         ends.append(len(rows))
@@ -1156,7 +1170,8 @@ class _RequestBlock:
         return len(taken)
 
     def _seal(self) -> None:
-        self._rows, self.is_full = isal_zlib.compress(self._rows, 1), True
+        self._rows = isal_zlib.compress(self._rows, 1)
+        self.is_full = True
 
     def row(self, number: int) -> tuple[bytes, bytes]:
         """The encoded key and record."""
@@ -1207,7 +1222,8 @@ class RequestTable(BaseTable):
 
     def put(self, key: RequestKey, record: RequestRecord) -> None:
         """Add a row. Raises ValueError if the key exists."""
-        encoded_key, encoded = _encode(key), _encode(record)
+        encoded_key = _encode(key)
+        encoded = _encode(record)
         number = self._last + 1
         if encoded_key in self._others or not self._numbers.add(_hash_bytes(encoded_key), number):
             if self._find(encoded_key) is not None:

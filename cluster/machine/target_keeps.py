@@ -67,7 +67,8 @@ def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
 
 def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
     """A lease begins and ends within this operation, so the rules of a release with `keep_resource` apply."""
-    token, holder = state.next_token(), operation.holder
+    token = state.next_token()
+    holder = operation.holder
     lease = Lease("", *owner.key, holder, token, 0, 0, "", state.clock_ms, ())
     resources.attach(state, AcquireLease(operation.entered_ms, owner.namespace, "", "", owner.name, holder, 0), lease)
     resources.detach(state, lease, LeaseEnds(holder), endings.RELEASED, keep=True)

@@ -253,7 +253,8 @@ def _check_member(member: MemberRecord) -> None:
         )
     addresses: dict[str, str] = {}
     for part in ("api", "http", "raft", "peer"):
-        field, address = f"member.{part}", getattr(member, part)
+        field = f"member.{part}"
+        address = getattr(member, part)
         _text(field, address, ADDRESS_BYTES_MAX)
         found = _ADDRESS.fullmatch(address)
         if found is None or not 0 < int(found[1]) <= PORT_MAX:
@@ -313,7 +314,8 @@ _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
 def _check_cleanups(cleanups: tuple[CleanupSpec, ...]) -> None:
     if len(cleanups) > CLEANUPS_MAX:
         raise _Bad("cleanups", f"has {len(cleanups)} entries; at most {CLEANUPS_MAX} are allowed")
-    earlier, size = TargetIndex(), 0
+    earlier = TargetIndex()
+    size = 0
     for position, each in enumerate(cleanups):
         field = f"cleanups[{position}]"
         try:
@@ -378,7 +380,8 @@ def _check_settings(operation: SetNamespace) -> None:
 
 
 def _check_fleet(operation: SetFleetBrake) -> None:
-    given, known = set(operation.given), set(operation.settings.__struct_fields__)
+    given = set(operation.given)
+    known = set(operation.settings.__struct_fields__)
     if not given <= known:
         raise _Bad("given", f"names no setting: {min(given - known)!r}")
     if "holders_min" in given:

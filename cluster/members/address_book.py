@@ -60,7 +60,8 @@ class AddressBook:
             raise self._damaged(str(error)) from error
         if not isinstance(content, dict) or content.get("format") != BOOK_FORMAT:
             raise self._damaged(f"it is not of format {BOOK_FORMAT}")
-        index, rows = content.get("index"), content.get("members")
+        index = content.get("index")
+        rows = content.get("members")
         if content.get("crc32") != _checksum(index, rows):
             raise self._damaged("its checksum is wrong")
         try:

@@ -104,7 +104,8 @@ class MemberDirectory(ApplyListener):
     def caught_up(self) -> None:
         """Trust only the records from now on: the machine has caught up with a leader since this node started."""
         self._caught_up = True
-        self._records, self._heard = (), ()
+        self._records = ()
+        self._heard = ()
         self.on_progress()
 
     def hear(self, places: Sequence[MemberAddresses]) -> None:
@@ -191,7 +192,8 @@ class MemberDirectory(ApplyListener):
         else:
             places = merged((self._own,), self._saved.places, recorded, self._configured, self._heard)
         if (places, disks) != (self.places, self.disks):
-            self.places, self.disks = places, disks
+            self.places = places
+            self.disks = disks
             self.api_addresses.clear()
             self.api_addresses.update((each.id, each.api) for each in places)
             self._notify()

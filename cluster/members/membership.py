@@ -362,7 +362,8 @@ class Enrolment(ApplyListener):
 
     def _check(self) -> None:
         """Raise `IdentityError` if the applied state names another cluster or disk."""
-        machine, identity = self._machine, self._identity
+        machine = self._machine
+        identity = self._identity
         if not machine.cluster_id:
             return
         if machine.cluster_id != identity.cluster_id:

@@ -208,7 +208,9 @@ class NodeParts:
     """
 
     def __init__(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
-        self.settings, self.identity, self.world = settings, identity, world
+        self.settings = settings
+        self.identity = identity
+        self.world = world
         self.core = core = Core(
             settings, identity, world, tuning, status=self.status, low_on_memory=lambda: self.mesh.low_on_memory
         )
@@ -232,8 +234,11 @@ class NodeParts:
 
     def status(self) -> NodeStatus:
         """This node's status, from memory. It lacks the digest, whose cost grows with the number of holders."""
-        core, node_id, storage = self.core, self.identity.node_id, self.storage
-        log, leading = core.log.status, core.leadership.leading
+        core = self.core
+        node_id = self.identity.node_id
+        storage = self.storage
+        log = core.log.status
+        leading = core.leadership.leading
         role = NodeRole.FOLLOWER if log.role is Role.FOLLOWER else NodeRole.CANDIDATE
         refusals = {"raft": core.log.refusals, "peer": self.mesh.refusals}
         handlers = self.executor.listing.facts() if leading else ()
@@ -420,7 +425,9 @@ class NodeParts:
 
 def api_server(node: NodeParts) -> ApiServer:
     """Build the node's gRPC server."""
-    settings, core, world = node.settings, node.core, node.world
+    settings = node.settings
+    core = node.core
+    world = node.world
     connections_max = world.connections_max // len(settings.client_listeners)  # gRPC counts each port by itself
     backend = Backend(
         gateway=node.gateway,
@@ -446,7 +453,8 @@ def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
     from garbagetruck.cluster.observe.http import HttpServer
 
     settings = node.settings
-    address, tls = settings.http_listen, settings.api_tls
+    address = settings.http_listen
+    tls = settings.api_tls
     return HttpServer(
         address.host,
         address.port,
@@ -461,7 +469,8 @@ def http_server(node: NodeParts, api: ApiServer) -> "HttpServer":
 
 def handler_reloader(node: NodeParts, loaded: LoadedSettings) -> HandlerReloader:
     """Build what follows the handlers in the files of `loaded`."""
-    threads, joined = node.world.threads, node.identity.joined
+    threads = node.world.threads
+    joined = node.identity.joined
     return HandlerReloader(
         loaded,
         node.world.handlers,
@@ -505,7 +514,10 @@ def _raft_identity(identity: NodeIdentity) -> Identity:
 
 def _storage_service(settings: NodeSettings, core: Core, world: World, tuning: Tuning) -> StorageService | None:
     """Build the archiver, the snapshot copier and the recorder; None without a storage."""
-    section, storage, cursor, wall_ms = settings.storage, world.storage, core.cursor, world.clocks.wall_ms
+    section = settings.storage
+    storage = world.storage
+    cursor = core.cursor
+    wall_ms = world.clocks.wall_ms
     if storage is None:
         return None
     keeper = IncarnationKeeper(

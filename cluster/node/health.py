@@ -132,12 +132,14 @@ class NodeStatusBoard(PeerStatus):
 
     async def _check_vitals(self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX) -> NodeStatus:
         """Sync a new record, and exchange a large message at both ports with each of `nodes`. Add what fails."""
-        now_s, peers = asyncio.get_running_loop().time, sorted({*nodes} - {self.node_id})
+        now_s = asyncio.get_running_loop().time
+        peers = sorted({*nodes} - {self.node_id})
         number = int(now_s() / CHECK_STEP_S) + 1
         await asyncio.sleep(CHECK_STEP_S)  # so all calls that share a number have begun before its check does
         until_s = now_s() + (check_s := min(check_s, CHECK_S_MAX))
         while True:
-            vitals, answered = self.log.check(number), self.peers.check_links(number)
+            vitals = self.log.check(number)
+            answered = self.peers.check_links(number)
             self._synced = vitals.synced
             silent = [each for each in peers if min(vitals.answered.get(each, 0), answered.get(each, 0)) < number]
             failures = [(REACH, each) for each in silent]

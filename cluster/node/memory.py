@@ -98,7 +98,8 @@ class ProcessMemory(Memory):
 
 def fit_log_into(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
     """Lower the bounds of the log, which is kept in memory, to their share of the limit."""
-    raft, storage = settings.raft, settings.storage
+    raft = settings.raft
+    storage = settings.storage
     backlog_bytes = min(storage.archive_backlog_bytes_max, int(limit_bytes * BACKLOG_SHARE))
     return replace(
         settings,
@@ -130,7 +131,8 @@ class MemoryAlarm(ApplyListener):
             self._memory.collect()
         elif self._memory is not None:
             self._memory.trim()  # the buffers of the load
-        self._has_state, self._records_max = True, None
+        self._has_state = True
+        self._records_max = None
 
     @override
     def on_applied(self, applied: Applied) -> None:
@@ -170,5 +172,6 @@ class MemoryAlarm(ApplyListener):
             self._records_max = max(records, int(share_bytes / RECORD_BYTES_MAX))
         is_filled = records >= self._records_max * margin
         if is_filled and self._machine.estimated_bytes() < share_bytes * margin:
-            is_filled, self._records_max = False, max(records, self._records_max)
+            is_filled = False
+            self._records_max = max(records, self._records_max)
         return is_filled or self.resident_bytes >= self.limit_bytes * CEILING_SHARE

@@ -32,7 +32,8 @@ class Notifier:
 
         A thread does it, because loading a large state may hold the main loop.
         """
-        ended, extension = threading.Event(), f"EXTEND_TIMEOUT_USEC={EXTEND_BY_S * US_PER_S}"
+        ended = threading.Event()
+        extension = f"EXTEND_TIMEOUT_USEC={EXTEND_BY_S * US_PER_S}"
 
         def extend() -> None:
             while not ended.wait(EXTEND_EVERY_S):
@@ -50,7 +51,8 @@ class Notifier:
 
     async def ping_watchdog(self) -> None:
         """Show that the main loop runs, until cancelled. Returns at once if this process has no watchdog."""
-        timeout_us, own = self._environ.get("WATCHDOG_USEC", ""), str(os.getpid())
+        timeout_us = self._environ.get("WATCHDOG_USEC", "")
+        own = str(os.getpid())
         while timeout_us.isdecimal() and int(timeout_us) and self._environ.get("WATCHDOG_PID", own) == own:
             self.send("WATCHDOG=1")
             await asyncio.sleep(int(timeout_us) / US_PER_S / PINGS_PER_TIMEOUT)

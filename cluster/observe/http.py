@@ -62,7 +62,8 @@ class HttpServer:
     async def stop(self) -> None:
         """Close the port and all connections. Idempotent."""
         self.curves.stop()
-        listener, self._listener = self._listener, None
+        listener = self._listener
+        self._listener = None
         if listener is not None:
             await listener.stop()
 

@@ -54,7 +54,8 @@ class Certificate:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 with pem_path(self._files[0]) as chain, pem_path(self._files[1]) as key:
                     context.load_cert_chain(chain, key, password="")  # without one, OpenSSL would ask on the terminal
-                self._context, self._version = context, version
+                self._context = context
+                self._version = version
         except OSError as error:  # in the middle of a renewal, the last good pair stays
             if self._context is None:
                 raise OSError("TLS certificate {} with key {}: {}".format(*self._files, error)) from error
@@ -205,7 +206,8 @@ class Listener:
 
 
 async def _readable(watched: socket.socket) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_reader(watched.fileno(), ready.set)
     try:
         await ready.wait()

@@ -286,7 +286,8 @@ def _of_removed(machine: Machine) -> Iterable[Metric]:
 
 
 def _of_spaces(status: NodeStatus) -> Iterable[Metric]:
-    gauge, counter = GaugeMetricFamily, CounterMetricFamily
+    gauge = GaugeMetricFamily
+    counter = CounterMetricFamily
     for kind, name, field, documentation in (
         (gauge, "store_free_bytes", "free_bytes", "The free space of a store's disk"),
         (gauge, "store_size_bytes", "total_bytes", "The size of a store's disk"),
@@ -308,7 +309,8 @@ def _of_spaces(status: NodeStatus) -> Iterable[Metric]:
 
 
 def _of_keeps(machine: Machine) -> Iterable[Metric]:
-    keeps, summary = machine.keeps(), machine.summary()
+    keeps = machine.keeps()
+    summary = machine.summary()
     yield _gauge(
         "keeps", "Keeps that the cluster remembers. A resource counts once for each of its targets.", keeps.count
     )
@@ -663,7 +665,9 @@ class NodeMetrics(Collector):
 
     def topics(self) -> dict[str, Iterable[Metric]]:
         """All metrics, by their section of the manual."""
-        status, machine, counted = self._status(), self._machine, self._counted
+        status = self._status()
+        machine = self._machine
+        counted = self._counted
         return {
             "state": chain(_of_state(status, machine), _of_outcomes(machine), _of_removed(machine)),
             "keeps": _of_keeps(machine),

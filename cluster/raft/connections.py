@@ -481,7 +481,8 @@ class Connections:
     def _establish(self, connection: PeerConnection, hello: wire.Hello) -> None:
         peer_id = hello.node_id
         greet = connection.peer_id is None
-        connection.peer_id, connection.hello = peer_id, hello
+        connection.peer_id = peer_id
+        connection.hello = hello
         former = self._established.get(peer_id)
         if former is not None:
             self._forget(former)  # messages of the two connections must not be reordered
@@ -553,7 +554,8 @@ class Peering:
         """Includes cancelled tasks that have not ended yet."""
 
     def _sort(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
-        own, peers = None, []
+        own = None
+        peers = []
         for member in members:
             if member.node_id == self._identity.node_id:
                 own = member
@@ -603,7 +605,8 @@ class Peering:
 
     def check_links(self, number: int) -> dict[str, int]:
         """As `Connections.check_links`, but with a probe. The side that has dialled sends it, since that side can."""
-        answered, timeout_ns = self.connections.check_links(number), self._settings.connection_timeout_ms * NS_PER_MS
+        answered = self.connections.check_links(number)
+        timeout_ns = self._settings.connection_timeout_ms * NS_PER_MS
         for peer in self._dialling:
             found = self.connections.get(peer.node_id)
             if self._network and found and found.link.expected and found.hello and found.hello.answers_checks:
@@ -635,7 +638,8 @@ class Peering:
 
     async def _keep_dialling(self, network: Network, peer: RaftMember) -> None:
         settings = self._settings
-        first_s, longest_s = settings.connection_retry_ms / 1_000, settings.connection_retry_ms_max / 1_000
+        first_s = settings.connection_retry_ms / 1_000
+        longest_s = settings.connection_retry_ms_max / 1_000
         backoff = Backoff(first_s, longest_s, jitter=self._random)
         vacancy = self.connections.vacant[peer.node_id]
         while True:

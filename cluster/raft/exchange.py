@@ -100,17 +100,20 @@ class Watchdog:
     def turn(self, durable_index: int, last_index: int) -> None:
         """Count the elapsed time. Call it first in every turn."""
         now_ns = self._monotonic_ns()
-        passed_ns, self._turned_ns = min(now_ns - self._turned_ns, self._turn_ns_max), now_ns
+        passed_ns = min(now_ns - self._turned_ns, self._turn_ns_max)
+        self._turned_ns = now_ns
         self._since_ping_ns += passed_ns
         self._since_progress_ns += passed_ns
         if durable_index == last_index or durable_index != self._durable_index:
-            self._durable_index, self._since_progress_ns = durable_index, 0
+            self._durable_index = durable_index
+            self._since_progress_ns = 0
 
     def ping(self) -> LivenessPing | None:
         """A new ping for the next hand-off; None while the last one is unanswered."""
         if not self._ping.answered:
             return None
-        self._ping, self._since_ping_ns = LivenessPing(), 0
+        self._ping = LivenessPing()
+        self._since_ping_ns = 0
         return self._ping
 
     @property
@@ -263,21 +266,27 @@ class Exchange:
             self._hand_over_changes(consensus, transport)
 
     def _hand_over_changes(self, consensus: Consensus, transport: GuardedTransport) -> None:
-        entries, consensus.applied = consensus.applied, []
-        restored, self._restored = self._restored, None
+        entries = consensus.applied
+        consensus.applied = []
+        restored = self._restored
+        self._restored = None
         status = self._changed_status(consensus, transport)
         if restored is not None:
             self._hand_over(HandOff((), restored.header.index, None, (), restored))
         if not entries and status is None and not self._replies:
             return
         while len(entries) > HAND_OVER_ENTRIES_MAX:
-            head, entries = entries[:HAND_OVER_ENTRIES_MAX], entries[HAND_OVER_ENTRIES_MAX:]
+            head = entries[:HAND_OVER_ENTRIES_MAX]
+            entries = entries[HAND_OVER_ENTRIES_MAX:]
             self._hand_over(HandOff(head, head[-1].index, None, ()))
-        replies, self._replies = self._replies, []
+        replies = self._replies
+        self._replies = []
         self._hand_over(HandOff(entries, consensus.applied_index, status, replies, ping=self.watchdog.ping()))
 
     def _changed_status(self, consensus: Consensus, transport: GuardedTransport) -> LogStatus | None:
-        leads, leader, connected = consensus.role is Role.LEADER, consensus.leader, transport.connected
+        leads = consensus.role is Role.LEADER
+        leader = consensus.leader
+        connected = transport.connected
         if not leads and leader is not None and not transport.election.hears(leader):
             leader = None  # pysyncobj keeps the name until the next term, which needs a majority
         low_on_space = connected & self._low_on_space if leads else frozenset()

@@ -31,7 +31,9 @@ class Membership:
     def __init__(
         self, identity: Identity, members: Sequence[RaftMember], founders: Sequence[str] | None, storage: Storage
     ) -> None:
-        disk, folder, member_ids = storage.disk, storage.folder, [each.node_id for each in members]
+        disk = storage.disk
+        folder = storage.folder
+        member_ids = [each.node_id for each in members]
         if disk.make_folder(folder):
             disk.sync_folder(folder.parent)
         self.met = PeerDisks(folder / "peers.json", disk)

@@ -159,7 +159,8 @@ class Link(asyncio.Protocol):
 
     @override
     def resume_writing(self) -> None:
-        drained, self._drained = self._drained, None
+        drained = self._drained
+        self._drained = None
         if drained is not None and not drained.done():
             drained.set_result(None)
 

@@ -99,7 +99,8 @@ from garbagetruck.cluster.raft.voters import MARK, VoterChange, Voters, committe
 
 NEVER_S = 10.0**9  # for pysyncobj's own election timer: `election` decides
 
-_REGULAR, _MEMBERSHIP = bytes([wire.REGULAR]), bytes([wire.MEMBERSHIP])
+_REGULAR = bytes([wire.REGULAR])
+_MEMBERSHIP = bytes([wire.MEMBERSHIP])
 _APPEND_METHOD = 0
 _ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # by pysyncobj's own numbers
 
@@ -135,7 +136,8 @@ class Compaction:
         return os.devnull if self._snapshot is None else "/proc/self/exe"
 
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802  # pysyncobj's name
-        index, self._forget_before = self._forget_before, None
+        index = self._forget_before
+        self._forget_before = None
         return (SERIALIZER_STATE.SERIALIZING if index is None else SERIALIZER_STATE.SUCCESS), index
 
     def deserialize(self) -> tuple[None, list[Any], list[Any], Sequence[Node]]:

@@ -198,7 +198,8 @@ class Replica:
     async def change_voters(self, change: Change, *, term: int) -> None:
         loop = self._require_running()
         self._sequence += 1
-        sequence, future = self._sequence, loop.create_future()
+        sequence = self._sequence
+        future = loop.create_future()
         self._changes[sequence] = future
         self._open_engine.submit(ChangeVoters(sequence, change, term))
         await future
@@ -343,7 +344,8 @@ class Replica:
     def _on_reply(self, reply: Reply) -> None:
         match reply:
             case Confirmed(confirmation):
-                asking, self._asking = self._asking, []
+                asking = self._asking
+                self._asking = []
                 for future in asking:
                     if future.done():
                         continue
@@ -370,7 +372,8 @@ class Replica:
                 self._capturing = asyncio.get_running_loop().create_task(self._capture(), name="snapshot")
 
     async def _capture(self) -> None:
-        store, schedule = self._open_engine.store, self._open_engine.schedule
+        store = self._open_engine.store
+        schedule = self._open_engine.schedule
         assert self._snapshots is not None
         try:
             header = await write_capture(self._snapshots, store, lambda at: self._ask(lambda _: schedule.describe(at)))
@@ -380,7 +383,8 @@ class Replica:
                 self._die(error)
 
     def _begin_round(self) -> None:
-        self._asking, self._waiting = self._waiting, []
+        self._asking = self._waiting
+        self._waiting = []
         self._sequence += 1
         self._open_engine.submit(Confirm(self._sequence))
 
@@ -397,7 +401,9 @@ class Replica:
         for future in waiting:
             if not future.done():
                 future.set_exception(LogStopped())
-        self._asking, self._waiting, self._changes = [], [], {}
+        self._asking = []
+        self._waiting = []
+        self._changes = {}
         if self._transfer is not None and not self._transfer.done():
             self._transfer.set_result(False)
 
@@ -481,10 +487,12 @@ class Engine:
         self._loop = loop
         self._turned_ns = monotonic_ns()
         self._turn_due = self._advance_due = False
-        self.vitals, self._checked = Vitals(), 0
+        self.vitals = Vitals()
+        self._checked = 0
         self._pauses_ns: list[int] = []
         self.membership = Membership(identity, members, founders, storage)
-        node_id, voters = identity.node_id, self.membership.voters
+        node_id = identity.node_id
+        voters = self.membership.voters
         self.exchange = Exchange(
             node_id=node_id,
             voters=voters,
@@ -511,7 +519,8 @@ class Engine:
         self._build_snapshots(restored, random)
 
     def _build_consensus(self, members: Sequence[RaftMember], random: Random) -> None:
-        settings, membership = self._settings, self.membership
+        settings = self._settings
+        membership = self.membership
         refusals = Refusals(self._identity.node_id, self._monotonic_ns)
         make_transport = partial(
             GuardedTransport,

@@ -122,7 +122,8 @@ class RaftSettings:
             reason = "larger entries stall heartbeats; split the batch"
             raise self._out_of_bounds("proposal_bytes_max", f"at most {PROPOSAL_BYTES_MAX}", reason)
         for rule in TIMING_RULES:
-            value_ms, bound_ms = getattr(self, rule.name), rule.bound_ms(self)
+            value_ms = getattr(self, rule.name)
+            bound_ms = rule.bound_ms(self)
             if value_ms < bound_ms if rule.limit == "at least" else value_ms > bound_ms:
                 reason = f"that is {rule.factor} x {rule.other}; otherwise {rule.harm}"
                 raise self._out_of_bounds(rule.name, f"{rule.limit} {bound_ms}", reason)

@@ -195,7 +195,8 @@ class PeerDisks:
 
         `disk_id` is empty if the log names no disk. Then none is marked: the recorded one may be a successor's.
         """
-        known, removed = self.load().get(node_id), (node_id, disk_id)
+        known = self.load().get(node_id)
+        removed = (node_id, disk_id)
         if disk_id and removed not in self._removed:
             self._removed = [*self._removed, removed][-REMOVED_MAX:]
             _write_json(self._disk, self._removed_path, [*self._removed, (CHECKSUM_KEY, checksum_of(self._removed))])
@@ -439,12 +440,15 @@ def read_log(
         if damaged:
             raise damaged[0] from error
         raise
-    last_index, last_term = replay.tip.next_index - 1, replay.tip.previous_term
+    last_index = replay.tip.next_index - 1
+    last_term = replay.tip.previous_term
     if damaged and last_index < index_of(damaged[0].path):
         raise damaged[0]
     entries: Sequence[LogTuple] = replay.entries
     if header is not None and not _continues_from(replay, header):
-        entries, last_index, last_term = (), header.index, header.term
+        entries = ()
+        last_index = header.index
+        last_term = header.term
     return SavedLog(
         state=state,
         snapshot_index=0 if header is None else header.index,

@@ -90,7 +90,8 @@ def load(files: TlsFiles) -> TlsContexts:
 
 def names_shown(contexts: TlsContexts) -> tuple[PeerNames | None, PeerNames | None]:
     """The names that a peer reads when it calls, and when it is called. Raises `ssl.SSLError` where it would refuse."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     client = contexts.client.wrap_bio(to_client, to_server)
     server = contexts.server.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(_ROUNDS):
@@ -142,7 +143,8 @@ def _context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an issuing authority is enough, without its root
     context.options |= ssl.OP_NO_RENEGOTIATION
-    certificate, key = files.certificate, files.key
+    certificate = files.certificate
+    key = files.key
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # a resumed session would not show its certificate anew
     elif files.client is not None:

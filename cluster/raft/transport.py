@@ -149,7 +149,8 @@ class SentEntries:
         A follower that lacks them refuses the gap, and this record is dropped. So no entry is lost.
         """
         if message.term != self._term:
-            self._term, self._index = message.term, 0
+            self._term = message.term
+            self._index = 0
         if message.prev_index < self._index:
             message = replace(
                 message,
@@ -174,7 +175,8 @@ def starts_at_snapshot_placeholder(message: AppendEntries) -> bool:
 def in_parts(message: AppendEntries, entries_max: int) -> Iterator[AppendEntries]:
     """Split `message` into consecutive messages of at most `entries_max` entries."""
     while len(message.entries) > entries_max:
-        head, tail = message.entries[:entries_max], message.entries[entries_max:]
+        head = message.entries[:entries_max]
+        tail = message.entries[entries_max:]
         yield replace(message, entries=head)
         message = replace(message, prev_index=head[-1][1], prev_term=head[-1][2], entries=tail)
     yield message
@@ -259,7 +261,8 @@ class GuardedTransport(StockTransport):
                 self._paused.discard(peer_id)
                 self.announce(peer_id)
         if consensus.voters_differ and consensus.leader is not None and consensus.role is Role.FOLLOWER:
-            index, entry_at = consensus.applied_index, consensus.journal.entry_at
+            index = consensus.applied_index
+            entry_at = consensus.journal.entry_at
             self._install_up_to(consensus.leader, entry_at(index - 1), entry_at(index))
         if self._is_election_due():
             consensus.stand()
@@ -283,14 +286,16 @@ class GuardedTransport(StockTransport):
     def _send_notices(self) -> None:
         """Under load a notice waits until it is due, since the next entry usually carries the commit index sooner."""
         consensus = self._consensus
-        are_due, self._are_notices_due = self._are_notices_due, False
+        are_due = self._are_notices_due
+        self._are_notices_due = False
         may_wait = self._commits_in_a_row >= PROMPT_COMMITS_MAX and consensus.role is Role.LEADER
         if not self._notices or (may_wait and not are_due):
             return
         is_heartbeat = consensus.commit_index == self._noticed_index
         self._commits_in_a_row = 0 if is_heartbeat else self._commits_in_a_row + 1
         self._noticed_index = consensus.commit_index
-        notices, self._notices = self._notices, {}
+        notices = self._notices
+        self._notices = {}
         for peer_id, message in notices.items():
             self._send_entries(peer_id, message)
 
@@ -476,7 +481,8 @@ class GuardedTransport(StockTransport):
 
     def _on_append_entries(self, peer_id: str, message: AppendEntries) -> None:
         consensus = self._consensus
-        term, leader = consensus.term, consensus.leader
+        term = consensus.term
+        leader = consensus.leader
         if message.term < term:
             self.say(peer_id, wire.TermNotice(term))
             return
@@ -485,7 +491,8 @@ class GuardedTransport(StockTransport):
         try:
             self.deliver(peer_id, self._fitted.message)
         finally:
-            self._fitted, self._suppress_answer = None, False
+            self._fitted = None
+            self._suppress_answer = False
         self.election.heard(peer_id)
         # While entries keep coming, the timer's turn applies them together, which costs far less for each.
         applies_now = not message.entries and consensus.commit_index > consensus.applied_index
@@ -508,7 +515,8 @@ class GuardedTransport(StockTransport):
     # -- Elections -----------------------------------------------------------------------------------------------------
 
     def _election_state(self) -> ElectionState:
-        consensus, last_index = self._consensus, self._consensus.journal.last_index
+        consensus = self._consensus
+        last_index = self._consensus.journal.last_index
         last_term = consensus.journal.term_at(last_index) or 0
         return ElectionState(
             consensus.role, consensus.term, last_index, last_term, self._durability.term_and_vote_durable
@@ -527,7 +535,8 @@ class GuardedTransport(StockTransport):
 
     def _on_election_message(self, peer_id: str, message: Frame) -> None:
         """A learner answers, too: it may not know of its promotion yet, and a candidate may need its vote."""
-        consensus, election = self._consensus, self.election
+        consensus = self._consensus
+        election = self.election
         match message:
             case wire.TermNotice():
                 if message.term > consensus.term:

@@ -134,7 +134,8 @@ class Voters:
     def _count(self, index: int, disks: Mapping[str, str]) -> None:
         assert not self._history or index > self._history[-1][0], "a configuration is older than its predecessor"
         self._history.append((index, dict(disks)))
-        own_disk, voted = disks.get(self._node_id), self.votes
+        own_disk = disks.get(self._node_id)
+        voted = self.votes
         self.votes = own_disk == self._disk_id or (own_disk == "" and self._is_founder)
         if self.votes is not voted:
             self.voting_since = index if self.votes else 0

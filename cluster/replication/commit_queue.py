@@ -301,7 +301,8 @@ class CommitQueue:
     def lose_track(self) -> None:
         """Fail sealed operations as `OutcomeUnknown`: a snapshot was installed, which may or may not cover them."""
         assert not self._in_flight, "a leader's log is never replaced"
-        unknown, self._outcome_unknown = self._outcome_unknown, {}
+        unknown = self._outcome_unknown
+        self._outcome_unknown = {}
         for batch in unknown.values():
             for part in batch.parts:
                 self._room.withdraw(part.submission)
@@ -345,7 +346,8 @@ class CommitQueue:
         self._schedule_pump()
 
     def _gather(self, steps: float = GATHER_STEPS_MAX, waiting_before: int = -1, due_s: float = math.inf) -> None:
-        waiting, loop = self._room.operations, asyncio.get_running_loop()
+        waiting = self._room.operations
+        loop = asyncio.get_running_loop()
         now_s = loop.time()
         steps += LATE_STEP_REFUND * (now_s - due_s > LATE_S)
         if steps >= 1 and (waiting > waiting_before or self._in_flight):
@@ -502,7 +504,8 @@ class WaitingRoom:
 
     def admit(self, operations: tuple[Operation, ...], future: "asyncio.Future[tuple[Outcome, ...]]") -> Submission:
         """Let the operations wait, in one part if they are few. Raises `Overloaded`."""
-        size_bytes, items = size_bytes_max(operations), _items(operations)
+        size_bytes = size_bytes_max(operations)
+        items = _items(operations)
         large = items > SLICE_ITEMS
         lane: Lane = (getattr(operations[0], "namespace", ""), large)
         reserved = self._bounds.renewals_reserved / (1 if large or lane in self._lanes else 2)
@@ -510,7 +513,8 @@ class WaitingRoom:
             reserved = 0
             lane = None if all(isinstance(each, HEARTBEATS) for each in operations) else lane
         self._check_room(len(operations), size_bytes, 1 - reserved)
-        pieces, most = [(operations, size_bytes)], min(self._bounds.batch_operations_max, SLICE_ITEMS)
+        pieces = [(operations, size_bytes)]
+        most = min(self._bounds.batch_operations_max, SLICE_ITEMS)
         if len(operations) > most or size_bytes > self._batch_bytes_max:
             pieces = cut(operations, most, self._batch_bytes_max)
         submission = Submission(len(operations), future)
@@ -564,7 +568,8 @@ class WaitingRoom:
 
     def clear(self) -> tuple[list[Part], list[Probe]]:
         """Remove and return everything that waits."""
-        parts, probes = list(itertools.chain(*self._lanes.values())), [probe for _, probe in self._probes]
+        parts = list(itertools.chain(*self._lanes.values()))
+        probes = [probe for _, probe in self._probes]
         for part in parts:
             self._remove(part)
         self._probes.clear()
@@ -613,7 +618,8 @@ def cut(
         size_bytes = len(encode_operations((operation,)))
         if taken and (len(taken) == operations_max or taken_bytes + size_bytes > bytes_max):
             pieces.append((tuple(taken), taken_bytes))
-            taken, taken_bytes = [], 0
+            taken = []
+            taken_bytes = 0
         taken.append(operation)
         taken_bytes += size_bytes
     pieces.append((tuple(taken), taken_bytes))
@@ -653,7 +659,8 @@ class Proposer:
 
         Raises `RaftError` when the log did not take it: then it never enters the history.
         """
-        sequence, unix_ms = self._sequence + 1, self._time_of_day_to_log(at_ms)
+        sequence = self._sequence + 1
+        unix_ms = self._time_of_day_to_log(at_ms)
         batch = Batch(0, epoch, at_ms, self.id, sequence, tuple(operations), unix_ms)
         self._log.propose(encode_batch(batch, lowest_format=True), term=epoch)
         self._sequence = sequence

@@ -195,7 +195,8 @@ class DigestWatch(ApplyListener):
             or all(each.index != self._held_by for each in notes)
         ):
             _log.warning("digests_settled", index=self._held_by)
-            self._held_by, self._paused_since = None, False
+            self._held_by = None
+            self._paused_since = False
 
     def _is_wrong(self, noted: DigestNote, own: int) -> bool:
         """End the node when most others have another digest."""
@@ -229,7 +230,8 @@ class DigestWatch(ApplyListener):
         index = next(reversed(self._ring), 0)
         if not self._leading.leading or index <= last_index:
             return None
-        entries, passed_ns = index - last_index, self._monotonic_ns() - seen_ns
+        entries = index - last_index
+        passed_ns = self._monotonic_ns() - seen_ns
         if entries < self._noted_after_entries and passed_ns < NOTED_AFTER_MS * NS_PER_MS:
             return None
         if not self._machine.readable.digest_notes or self._majority_is_known():

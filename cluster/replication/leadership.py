@@ -291,7 +291,8 @@ class Leadership(ApplyListener):
     def _stop_leading(self) -> None:
         if not self._epoch:
             return
-        epoch, self._epoch = self._epoch, 0
+        epoch = self._epoch
+        self._epoch = 0
         self._queue.close()
         self._ticker.stop()
         self._clock.stop()

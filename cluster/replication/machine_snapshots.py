@@ -63,7 +63,8 @@ class MachineSnapshots(StateMachine):
         waiting = bytearray()
         encoding: asyncio.Future[bytes] | None = None
         while (part := begun.part(PART_ROWS)) is not None or encoding is not None:
-            before, encoding = encoding, None
+            before = encoding
+            encoding = None
             if part is not None:
                 encoding = asyncio.wrap_future(self._executor.submit(part.encoded))
             await asyncio.sleep(0)  # the one before may be done already

@@ -29,7 +29,8 @@ def python() -> tuple[str, ...]:
 def run() -> None:
     """The child's side: do what Python does with `-m` and `-c`."""
     turn_fork_handlers_off()  # uvloop forks to start a program
-    flag, program = sys.argv.pop(1), sys.argv.pop(1)
+    flag = sys.argv.pop(1)
+    program = sys.argv.pop(1)
     if flag == "-m":
         runpy.run_module(program, run_name="__main__", alter_sys=True)
     else:

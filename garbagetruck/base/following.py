@@ -24,7 +24,8 @@ def version_of(files: Iterable[Path]) -> FilesVersion:
 
 
 def _version(file: Path) -> object:
-    status, digest = None, None
+    status = None
+    digest = None
     with suppress(OSError):
         found = file.stat()
         status = found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

@@ -49,7 +49,8 @@ def cause_words(cause: str, actor: str | None) -> str:
 
 def reach_words(since_ms: int, until_ms: int, written: Callable[[int], str]) -> str:
     """`written` writes milliseconds since 1970, and drops the fraction of a second."""
-    since, until = written(since_ms + 1_000), written(until_ms - 1)
+    since = written(since_ms + 1_000)
+    until = written(until_ms - 1)
     return f"The history reaches from {since} to {until}. It says nothing of other times."
 
 

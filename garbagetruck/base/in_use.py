@@ -78,7 +78,8 @@ class _IdFile:
 
     def __init__(self, name: str) -> None:
         _watch_forks()
-        self.descriptor, self.pid = os.open(name, os.O_RDONLY | os.O_NONBLOCK), os.getpid()
+        self.descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
+        self.pid = os.getpid()
         os.set_inheritable(self.descriptor, True)
         mark = os.lseek(self.descriptor, 1 + int.from_bytes(os.urandom(3)), os.SEEK_SET)
         weakref.finalize(self, _close, self.descriptor, mark).atexit = False
@@ -105,7 +106,9 @@ class Lock:
     """The lock of one block on some paths of a root. Nothing raises."""
 
     def __init__(self, id_file: str, paths: Iterable[str]) -> None:
-        self._name, self._paths, self._slot = id_file, tuple(paths), int.from_bytes(os.urandom(3)) % SLOTS
+        self._name = id_file
+        self._paths = tuple(paths)
+        self._slot = int.from_bytes(os.urandom(3)) % SLOTS
         self._key = (id_file, 0)
         self._file: _IdFile | None = None
         self.refusal = ""
@@ -131,7 +134,8 @@ class Lock:
 
     def release(self, *, is_exit: bool = False) -> None:
         """A parent that exits after a fork leaves the lock to its child. A child leaves it to its parent."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file and file.pid == os.getpid() and not (is_exit and _FILES.get(self._key) is not file):
             with suppress(OSError):
                 self._set(file, fcntl.F_UNLCK)

@@ -20,7 +20,9 @@ class LeaseKind(StrEnum):
 
 
 # Python 3.11 takes as long to look up an enum's member as to call a function.
-HEARTBEAT, TIMER, TICKET = LeaseKind.HEARTBEAT, LeaseKind.TIMER, LeaseKind.TICKET
+HEARTBEAT = LeaseKind.HEARTBEAT
+TIMER = LeaseKind.TIMER
+TICKET = LeaseKind.TICKET
 
 
 def after_renewal(ttl_ms: int) -> LeaseKind:

@@ -52,7 +52,8 @@ def parse_moment(text: str, now: dt.datetime) -> Moment:
         if re.fullmatch(r"[\d.\s]+M(?i:\s+ago)?", text.strip()):
             raise MomentError(f"{reprlib.repr(text)} may mean months or minutes; write days or minutes: 30d, 5m")
         return Moment(_ms(now, -ago_ms), _ms(now, -ago_ms))
-    today, day = now.date(), dt.timedelta(days=1)
+    today = now.date()
+    day = dt.timedelta(days=1)
     typed = typed.replace("today", f"{today}").replace("yesterday", f"{today - day}")
     typed = re.sub(r"(?<=\d[ t])\d\d?(?:\.\d\d){1,2}(?!\d)", lambda dotted: dotted[0].replace(".", ":"), typed)
     typed = re.sub(r"(^|[ t])(\d:)", r"\g<1>0\2", re.sub(r" ?utc$", "z", typed))

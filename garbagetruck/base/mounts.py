@@ -82,11 +82,13 @@ def views(path: Path) -> list[tuple[Path, Mount]]:
 
     The path itself is first. The others are in mounts that show more of the file system, and the widest is last.
     """
-    mounts, own_id = table(), mount_id(path)
+    mounts = table()
+    own_id = mount_id(path)
     own = next((each for each in mounts if each.id == own_id and path.is_relative_to(each.point)), None)
     if own is None:
         return []
-    found, top = [(path, own)], Path(own.folder)
+    found = [(path, own)]
+    top = Path(own.folder)
     wider = (each for each in mounts if each.device == own.device and Path(each.folder) in top.parents)
     for mount in sorted(wider, key=lambda each: -len(each.folder)):
         same = Path(mount.point, top.relative_to(mount.folder))

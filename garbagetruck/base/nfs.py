@@ -42,7 +42,8 @@ def is_exported(real: str) -> bool:
 
 def steps_of(path: Path, at: Path) -> Iterator[Path]:
     """Each name that the kernel looks up for a path, also behind links, joined to its real folder. It may be `..`."""
-    left, links = [*reversed(path.parts)], 0
+    left = [*reversed(path.parts)]
+    links = 0
     while left and links < LINKS_MAX:
         yield (step := at / left.pop())
         if os.path.islink(step):  # noqa: PTH114 - never raises

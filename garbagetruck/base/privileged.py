@@ -28,10 +28,13 @@ def real_path(path: str | os.PathLike[str], *, strictly: bool = False) -> str:
     if not is_root():
         return os.path.realpath(path)
     Path(path).stat()  # refuses a circle of links
-    at, left, is_fixed = Path("/"), list(reversed(Path(path).absolute().parts)), True
+    at = Path("/")
+    left = list(reversed(Path(path).absolute().parts))
+    is_fixed = True
     while left:
         here = Path(os.path.normpath(at / left.pop()))
-        above, found = here.parent.lstat(), here.lstat()
+        above = here.parent.lstat()
+        found = here.lstat()
         is_spared = not above.st_mode & 0o022 or (bool(above.st_mode & stat.S_ISVTX) and found.st_uid == 0)
         is_fixed &= above.st_uid == 0 and is_spared
         is_link = stat.S_ISLNK(found.st_mode)

@@ -21,5 +21,6 @@ def touches(target: str, wanted: str) -> bool:
 
 def common_prefix(texts: Sequence[str]) -> str:
     """What all of them begin with, character by character."""
-    first, last = min(texts, default=""), max(texts, default="")
+    first = min(texts, default="")
+    last = max(texts, default="")
     return next((first[:at] for at, character in enumerate(first) if character != last[at]), first)

@@ -28,7 +28,9 @@ class Wait(StrEnum):
 
     def __new__(cls, value: str, ended_by: EndedBy = EndedBy.PERSON, words: str = "") -> Self:
         wait = str.__new__(cls, value)
-        wait._value_, wait.ended_by, wait.words = value, ended_by, words
+        wait._value_ = value
+        wait.ended_by = ended_by
+        wait.words = words
         return wait
 
     LEASE = "lease", EndedBy.HOLDER, "stays while in use"

@@ -161,7 +161,8 @@ def find_binaries(named: Path | None = None, *, version: int | None = None) -> B
     Raises PostgresNotFound, and PostgresNotStarted if there is no account for the server.
     """
     folders = [named] if named is not None else [*_on_path(), *system_folders(), *beside_python()]
-    account, others = account_for_server(), []
+    account = account_for_server()
+    others = []
     for folder in folders:
         if (found := _in(folder)) is not None:
             if version in {None, found.version} and account.can_enter(folder):
@@ -341,7 +342,8 @@ class EmbeddedPostgres:
             )
 
     def _make(self, account: Account) -> None:
-        begun, initial_password = self._folder / "data.begun", self._folder / "password.begun"
+        begun = self._folder / "data.begun"
+        initial_password = self._folder / "password.begun"
         shutil.rmtree(begun, ignore_errors=True)
         initial_password.unlink(missing_ok=True)
         begun.mkdir(mode=0o700)

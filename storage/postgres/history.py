@@ -106,7 +106,8 @@ class PostgresHistory(HistoryStorage):
 
     @override
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:
-        search, rows_max = history.storable_search(search), min(rows_max, PAGE_ROWS_MAX)
+        search = history.storable_search(search)
+        rows_max = min(rows_max, PAGE_ROWS_MAX)
         if search.name and not search.name.startswith(search.name_prefix):
             return Page([], None)
         names = (search.name,) * 2 if search.name else (search.name_prefix, search.name_prefix + _AFTER_ALL_NAMES)
@@ -178,7 +179,8 @@ class PostgresHistory(HistoryStorage):
 
     async def _store(self, session: Session, before: Extent | None, extent: Extent, rows_written: int) -> None:
         """Raises HistoryMoved if another first append came first: before it, there is no row to lock."""
-        cluster_id, position = self._cluster_id, extent.position
+        cluster_id = self._cluster_id
+        position = extent.position
         values = moment(extent.begins_at_ms), moment(position.at_ms), position.incarnation, position.index, rows_written
         statement = "history_extent_insert" if before is None else "history_extent_update"
         if not await session.change(statement, cluster_id, *values):
@@ -277,7 +279,9 @@ class HistorySchema:
 
     async def _lacking(self, session: Session) -> Sequence[tuple[int, str, str]]:
         """The migrations that have to run. Raises StorageMisconfigured if they may not, or the tables are unfit."""
-        name, found, required = self._settings.schema, 0, 0
+        name = self._settings.schema
+        found = 0
+        required = 0
         if (encoding := await session.value("server_encoding")) not in ENCODINGS:
             raise StorageMisconfigured(f"the database's encoding is {encoding}; the history needs a database in UTF8")
         if await session.value("table_exists", name, "history_migrations"):

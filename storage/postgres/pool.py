@@ -116,7 +116,8 @@ class Pool:
         )
 
     async def close(self) -> None:
-        pool, self._pool = self._pool, None
+        pool = self._pool
+        self._pool = None
         if pool is None:
             return
         try:
@@ -246,7 +247,8 @@ class Pool:
         return await self._log_in_by(host, fallback[0], statements_kept)
 
     async def _log_in_by(self, host: Host, tls: ssl.SSLContext | bool | None, statements_kept: int) -> Any:
-        address, settings = self._address, self._settings
+        address = self._address
+        settings = self._settings
         named = "read-write" if settings.writable else address.target_session_attrs
         try:
             return await asyncpg.connect(

@@ -55,7 +55,8 @@ class PostgresIncarnations(IncarnationStorage):
 
     @override
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        cluster_id, number = self._cluster_id, incarnation.number
+        cluster_id = self._cluster_id
+        number = incarnation.number
         async with self._connections.transaction("reserving an incarnation") as session:
             await session.change("cluster_add", cluster_id)
             await session.rows("cluster_lock", cluster_id)
@@ -119,18 +120,21 @@ class PostgresSink(SnapshotSink):
     @override
     async def write(self, chunk: bytes) -> None:
         assert not self._over
-        snapshot_id, number = self._header.snapshot_id, self._digest.chunks
+        snapshot_id = self._header.snapshot_id
+        number = self._digest.chunks
         self._group.append((self._cluster_id, snapshot_id, number, self._digest.add(chunk), chunk))
         self._group_bytes += len(chunk)
         if self._group_bytes >= GROUP_BYTES:
             async with self._connections.transaction("writing a snapshot") as session:
                 await self._send(session)
-            self._group, self._group_bytes = [], 0
+            self._group = []
+            self._group_bytes = 0
 
     @override
     async def finish(self) -> StoredSnapshot:
         assert not self._over
-        digest, header = self._digest, self._header
+        digest = self._digest
+        header = self._header
         async with self._connections.transaction("finishing a snapshot") as session:
             await self._send(session)
             finished = await session.change(
@@ -312,7 +316,9 @@ class PostgresArchive(ArchiveStorage):
     @override
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
         rules.check_run(writer, entries)
-        cluster_id, number, last = self._cluster_id, writer.incarnation.number, entries[-1]
+        cluster_id = self._cluster_id
+        number = writer.incarnation.number
+        last = entries[-1]
         records: list[tuple[object, ...]] = [
             (cluster_id, number, each.index, each.term, each.archived_at_ms, entry_checksum(number, each), each.payload)
             for each in entries

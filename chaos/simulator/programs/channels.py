@@ -51,7 +51,9 @@ class Transport:
     def __init__(
         self, world: World, network: Network, hosts: list[Host], names: Sequence[str], witness: Witness
     ) -> None:
-        self.network, self.hosts, self.witness = network, hosts, witness
+        self.network = network
+        self.hosts = hosts
+        self.witness = witness
         self.taps: dict[str, Tap] = {}
         self.streams: list[Stream] = []
         """Those that a node serves now."""
@@ -156,7 +158,8 @@ class Channel:
             raise _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded") from None
 
     async def _connect(self, *, waits: bool = False) -> tuple[Host, SimulatedNode]:
-        passes, name = self._transport.network.passes, self._process.name
+        passes = self._transport.network.passes
+        name = self._process.name
         while self._connection is None or _was_killed(*self._connection):
             host = self._transport.host_at(self._address)
             is_silent = host is not None and (
@@ -173,7 +176,8 @@ class Channel:
 
     async def _ask(self, host: Host, node: SimulatedNode, serve: Any, on_answer: Callable[[Any], None]) -> bytes:
         """Send a request, and wait for its answer. As in gRPC, the node stops working on a call that is given up."""
-        send, client = self._transport.network.send, self._process
+        send = self._transport.network.send
+        client = self._process
         answer: asyncio.Future[Any] = client.loop.create_future()
         serving: list[asyncio.Task[None]] = []
 
@@ -207,7 +211,9 @@ class Stream:
         serve: Callable[[SimulatedNode, Callable[[Any], Awaitable[None]]], Awaitable[None]],
     ) -> None:
         self.client = client
-        self._transport, self._connect, self._serve = transport, connect, serve
+        self._transport = transport
+        self._connect = connect
+        self._serve = serve
         self._arrived: list[Any] = []
         """Responses, and at last an error or None."""
         self._has_news: asyncio.Future[None] = client.loop.create_future()

@@ -21,7 +21,8 @@ from garbagetruck.chaos.simulator.remote_storage import REMOTE_STORAGE
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.client import GarbageTruckError, Limits, Refused, Truck
 
-ALARMS, QUOTAS = ("disk_alarm", "memory_alarm"), ("leases_quota", "sessions_quota", "rate")
+ALARMS = ("disk_alarm", "memory_alarm")
+QUOTAS = ("leases_quota", "sessions_quota", "rate")
 PRESSURES = (*ALARMS, *QUOTAS)
 OF_STORES = ("other_store", "no_store", "reload", "reconfigure", "no_handler", "second_name", "move")
 RESTORE = "restore"
@@ -32,7 +33,8 @@ LANES = (ALARMS, QUOTAS, (*OF_STORES, *(RESTORE,) * len(OF_STORES)))
 SILENT_S = (1.1 * TTL_S, 1.4 * TTL_S)
 """How long a program is cut off under an alarm or quota: its session expires, and the long grace does not."""
 FULL_DISK_BYTES = 64 * MIB
-FULL, AMPLE = 1, 100_000
+FULL = 1
+AMPLE = 100_000
 LIMITS = ("leases_max", "leases_per_holder_max", "sessions_max")
 LAG_S, DOWN_S = (0.5, 6.0), (0.2, 1.5 * TTL_S)
 """How much a backup lacks, and how long the restore takes."""
@@ -54,9 +56,14 @@ class Episodes:
         disaster: Disaster,
         kinds: Collection[str],
     ) -> None:
-        self._application, self._world, self._stores = application, application.world, application.stores
-        self._transport, self._hosts = transport, transport.hosts
-        self._faults, self._operator, self._disaster = faults, operator, disaster
+        self._application = application
+        self._world = application.world
+        self._stores = application.stores
+        self._transport = transport
+        self._hosts = transport.hosts
+        self._faults = faults
+        self._operator = operator
+        self._disaster = disaster
         self._kinds = {*kinds}
         self._chance = self._world.random("episodes")
         self.is_over = False
@@ -121,7 +128,8 @@ class Episodes:
         """Cut off a program that resumes for just over its TTL, and wait until the grace is over."""
         if not (busy := [each for each in self._faults.busy if each.resume]):
             return False
-        program, silent_s = self._chance.choice(busy), self._chance.uniform(*SILENT_S)
+        program = self._chance.choice(busy)
+        silent_s = self._chance.uniform(*SILENT_S)
         self._faults.strike(RESET, program, silent_s)
         meanwhile = asyncio.ensure_future(beside(program) if beside else asyncio.sleep(0))
         await asyncio.sleep(silent_s)
@@ -210,7 +218,9 @@ class Episodes:
     async def restore(self) -> bool:
         """Lose the storage, and a little later all disks. Restore as the manual says, but repeat no keeps."""
         self._kinds.remove(RESTORE)
-        disaster, apart, oracle = self._disaster, self._transport.network.apart, self._application.oracle
+        disaster = self._disaster
+        apart = self._transport.network.apart
+        oracle = self._application.oracle
         configured = disaster.applied_index
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
         await _until(lambda: disaster.restorable_index >= configured, look_s=1.0)

@@ -35,9 +35,12 @@ class ProgramFaults:
         operator: Operator,
         kinds: Collection[str],
     ) -> None:
-        self._application, self._world = application, application.world
-        self._transport, self._network = transport, transport.network
-        self._programs, self._operator = programs, operator
+        self._application = application
+        self._world = application.world
+        self._transport = transport
+        self._network = transport.network
+        self._programs = programs
+        self._operator = operator
         self._kinds = [each for each in kinds if each in OF_A_PROGRAM]
         self._chance = self._world.random("troubles")
         self.troubled: set[str] = set()
@@ -59,7 +62,8 @@ class ProgramFaults:
         left_s = (self._application.quit_ns - self._world.now_ns) / NS_PER_S
         if self._kinds and left_s > 0:
             if busy := self.busy:
-                kind, last_s = self._chance.choice(self._kinds), min(self._chance.choice(LAST_S), left_s)
+                kind = self._chance.choice(self._kinds)
+                last_s = min(self._chance.choice(LAST_S), left_s)
                 self.strike(kind, self._chance.choice(busy), last_s)
             self.start()
 

@@ -75,7 +75,8 @@ async def upload(program: Program) -> None:
 
 async def duplicate(program: Program) -> None:
     """Store a document as a row of its own, and a blob that documents with the same content share."""
-    row, blob = program.new_name("rows"), program.shared_name("blobs")
+    row = program.new_name("rows")
+    blob = program.shared_name("blobs")
     async with program.block(row, [row, blob], keep=True) as lease:
         program.write(row, lease)
         program.write(blob, lease)
@@ -117,7 +118,8 @@ async def erase(program: Program) -> None:
 
 async def retract(program: Program) -> None:
     """Store a document as `duplicate` does, and erase it again. Other documents may still need its blob."""
-    row, blob = program.new_name("rows"), program.shared_name("blobs")
+    row = program.new_name("rows")
+    blob = program.shared_name("blobs")
     async with program.block(row, [row, blob], keep=True) as lease:
         program.write(row, lease)
         program.write(blob, lease)
@@ -191,9 +193,11 @@ async def renew(program: Program) -> None:
 
 async def lists(program: Program) -> None:
     """Give up files whose cleanups run in order. They have a long grace, or the store puts one of them off."""
-    chance, folder = program.chance, program.new_name("lists")
+    chance = program.chance
+    folder = program.new_name("lists")
     files = [f"{folder}-{step}" for step in range(chance.randint(2, 4))]
-    has_grace, wait_s = program.application.by_workers or chance.happens(1 / 2), chance.uniform(*WAIT_S)
+    has_grace = program.application.by_workers or chance.happens(1 / 2)
+    wait_s = chance.uniform(*WAIT_S)
     program.application.leases.order.register(files)
     lease = await _acquire(program, files, ttl=TTL_S, grace=LONG_GRACE_S if has_grace else None)
     if has_grace:
@@ -211,8 +215,10 @@ async def lists(program: Program) -> None:
 
 async def hold(program: Program) -> None:
     """Keep a shared file from being cleaned for a while, whatever its leases say."""
-    file, wait_s = program.shared_name("previews"), program.chance.uniform(*WAIT_S)
-    asked_ns, resources = program.now_ns, program.truck.resources
+    file = program.shared_name("previews")
+    wait_s = program.chance.uniform(*WAIT_S)
+    asked_ns = program.now_ns
+    resources = program.truck.resources
     hold_id = await resources.hold(file, reason="to be looked at", duration=2 * TTL_S)
     if program.now_ns - asked_ns < TTL_S * NS_PER_S and program.oracle.restored_ns < asked_ns:
         program.spare(file, f"{hold_id} held it", wait_s)
@@ -225,7 +231,8 @@ async def forget(program: Program) -> None:
     file = program.new_name("left")
     await _acquire(program, [file], ttl=program.chance.choice(TTLS_S))
     await asyncio.sleep(program.chance.uniform(*WAIT_S))
-    asked_ns, token = program.now_ns, program.oracle.written.pop(file)
+    asked_ns = program.now_ns
+    token = program.oracle.written.pop(file)
     try:
         async with program.as_operator() as truck:
             await truck.resources.forget(file, reason="it is wanted", force=program.chance.happens(1 / 2))

@@ -32,14 +32,16 @@ BRAKE = Brake(enabled=True, holders_min=2, share=0.3, window_ms=2_000)
 BRAKE_OF_FLEET = Brake(enabled=True, holders_min=3, share=0.5, window_ms=10_000)
 READ_S, RECENT = (0.05, 0.5), 8
 """The pause between two reads, each of one of so many latest leases."""
-AGAIN_S, LAST_TTL_S = 0.1, 1.5
+AGAIN_S = 0.1
+LAST_TTL_S = 1.5
 
 
 class Operator:
     """`grants` is the file that all nodes read."""
 
     def __init__(self, application: Application, endpoints: Sequence[str], grants: Path) -> None:
-        self._application, self._world = application, application.world
+        self._application = application
+        self._world = application.world
         self.process = Process(self._world, OPERATOR, ProcessClock(self._world, offset_ns=0, drift_ppm=0))
         self._endpoints = endpoints
         self._grants = grants
@@ -106,7 +108,8 @@ class Operator:
         self.process.loop.start(self._read_leases())
 
     async def _read_leases(self) -> None:
-        chance, oracle = self._world.random("reads"), self._application.leases
+        chance = self._world.random("reads")
+        oracle = self._application.leases
 
         async def read(truck: Truck, lease_id: str) -> None:
             with suppress(GarbageTruckError):

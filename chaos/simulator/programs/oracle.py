@@ -209,7 +209,8 @@ class ApplicationOracle:
         return [thing for thing in tracked if not self._may_stay(thing) and not _within(thing, held)]
 
     def _must_exist(self, thing: str) -> bool:
-        erasures, keeps = _about(thing, self.erasures), _about(thing, self.confirmations)
+        erasures = _about(thing, self.erasures)
+        keeps = _about(thing, self.confirmations)
 
         def may_end(erasure: Intent, keep: Intent) -> bool:
             return erasure.ends_all or any(erasure.name == each.name for each in (keeps if keep.renews else [keep]))

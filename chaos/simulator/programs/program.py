@@ -82,8 +82,11 @@ class Program:
     def __init__(self, application: Application, name: str, endpoints: Sequence[str], *, resume: bool) -> None:
         self.application = application
         self._world = world = application.world
-        self.name, self.endpoints, self.resume = name, endpoints, resume
-        self.store, self.oracle = application.stores.own, application.oracle
+        self.name = name
+        self.endpoints = endpoints
+        self.resume = resume
+        self.store = application.stores.own
+        self.oracle = application.oracle
         self.chance = world.random(f"program-{name}-{world.now_ns}")
         drift_ppm = self.chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
         self.process = Process(world, name, ProcessClock(world, offset_ns=NS_PER_S, drift_ppm=drift_ppm))
@@ -233,9 +236,12 @@ class Program:
         self, resource: str, things: Sequence[str], *, keep: bool = False, existing: bool = False, unkeep: Any = False
     ) -> AsyncIterator[Lease]:
         """`session.lease` with a cleanup for each thing, as the oracle sees it."""
-        world, oracle, session = self._world, self.oracle, self.session
+        world = self._world
+        oracle = self.oracle
+        session = self.session
         intent = Intent(resource, things, world.now_ns, ends_all=unkeep == "all")
-        asked_ns, cleanup = world.now_ns, None if existing else self.cleanups(things)
+        asked_ns = world.now_ns
+        cleanup = None if existing else self.cleanups(things)
         world.note(f"{self.name} asks for {' '.join(things)}: {keep=} {existing=} {unkeep=}")
         for thing in things:
             oracle.names[thing].add(resource)
@@ -290,10 +296,13 @@ class Program:
         self, asked_ns: int, session: Session | None, lease: Lease, things: Sequence[str], *, reads: bool
     ) -> Callable[[], bool]:
         """Return what says whether a block's things may be deleted under it now. No `session`: the client's own."""
-        oracle, token, resumes = self.oracle, lease.fencing_token, self.resume or session is None
+        oracle = self.oracle
+        token = lease.fencing_token
+        resumes = self.resume or session is None
 
         def is_excused() -> bool:
-            is_lost, is_missing = lease.lost.is_set(), token in oracle.lost_tokens
+            is_lost = lease.lost.is_set()
+            is_missing = token in oracle.lost_tokens
             had_stream = lease.session_id in self.application.leases.attached
             away_until_ns = self._given_up_until_ns if had_stream else self._away_until_ns
             was_away = (away_until_ns if resumes else self._alone_until_ns) >= asked_ns

@@ -25,7 +25,10 @@ class Disaster:
     """A run has at most one. Members do not change after it, except that the machines join again."""
 
     def __init__(self, cluster: Cluster, hosts: list[Host], members: MemberOperator, check: LogCheck) -> None:
-        self._cluster, self._hosts, self._members, self._check = cluster, hosts, members, check
+        self._cluster = cluster
+        self._hosts = hosts
+        self._members = members
+        self._check = check
 
     @property
     def applied_index(self) -> int:

@@ -26,7 +26,8 @@ DATABASE, ROW = "database", ".row"
 OWN, OTHER, NONE = "own", "other", "none"
 """The ids of stores. The last stands for an empty mount point, and the one before is also a place."""
 RELOAD_S = 0.5
-SCHEME, BUCKET = "s3", BUCKET_SCHEME + STORE
+SCHEME = "s3"
+BUCKET = BUCKET_SCHEME + STORE
 ROOTS = (TemporaryRoot(location=BUCKET, parameters={}),)
 """To `temp_file` and `use`, the application's store is a bucket."""
 
@@ -49,7 +50,9 @@ class Stores:
     """Faults change `places`, `mistakes` and `mounted`. Running nodes follow."""
 
     def __init__(self, world: World, network: Network, own: ObjectStore) -> None:
-        self.world, self.network, self.own = world, network, own
+        self.world = world
+        self.network = network
+        self.own = own
         other = ObjectStore(world, lambda thing, *_: world.fail(f"I16: {thing} was deleted in another store"))
         other.objects = own.objects
         self.by_id = {OWN: own, OTHER: other, NONE: ObjectStore(world, lambda *_: None)}
@@ -95,10 +98,12 @@ class PlacedHandler(StoreHandler):
     scheme: ClassVar[str] = SCHEME
 
     def __init__(self, stores: Stores, node: SimulatedNode, settings: HandlerSettings) -> None:
-        world, network = stores.world, stores.network
+        world = stores.world
+        network = stores.network
         super().__init__(name=settings.name, world=world, network=network, process=node.process, store=stores.own)
         self._stores = stores
-        self._name, self._place = settings.name, str(settings.options["place"])
+        self._name = settings.name
+        self._place = str(settings.options["place"])
         self._prefix = f"{SCHEME}:/{settings.name}/{STORE}"
         self._identified: str | None = None
 

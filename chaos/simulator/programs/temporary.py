@@ -38,7 +38,8 @@ RETRIES_LATER = 0.3
 
 async def temp(program: Program) -> None:
     """Make a temporary file or folder."""
-    truck, asked_ns = program.truck, program.now_ns
+    truck = program.truck
+    asked_ns = program.now_ns
     folder = f"{BUCKET}/{TEMPORARY}{program.chance.choice(SLIPS)}"
     async with program.chance.choice((truck.temp_file, truck.temp_dir))(folder, ttl=TTL_S) as held:
         assert held.lease is not None, "a new thing has a lease"
@@ -51,7 +52,8 @@ async def temp(program: Program) -> None:
 async def use(program: Program) -> None:
     """Use what another job wrote, whether it is a part of a folder, kept or gone, or what it is about to write."""
     written = [each for each in program.oracle.written if each.startswith(USED)][-LATEST:]
-    thing, asked_ns = program.chance.choice([*written, program.shared_name("previews")]), program.now_ns
+    thing = program.chance.choice([*written, program.shared_name("previews")])
+    asked_ns = program.now_ns
     url = f"{BUCKET}/{thing}{'/' if thing + PART in program.oracle.written else ''}"
     with _telling_if_gone(program, thing):
         async with program.truck.use(url, ttl=TTL_S) as held:
@@ -72,7 +74,9 @@ async def end_ticket(program: Program) -> None:
 async def _receive(program: Program, *, is_explicit: bool) -> None:
     if not (queue := [each for each in program.oracle.tickets if each.text][-LATEST:]):
         return
-    ticket, asked_ns, held = program.chance.choice(queue), program.now_ns, None
+    ticket = program.chance.choice(queue)
+    asked_ns = program.now_ns
+    held = None
     ticket.deliveries += 1
     try:
         with _telling_if_gone(program, ticket.thing, ticket):
@@ -116,7 +120,9 @@ def _telling_if_gone(program: Program, thing: str, ticket: Ticket | None = None)
 
 @contextmanager
 def _running(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
-    oracle, lease, thing = program.oracle, held.lease, held.key.removesuffix("/")
+    oracle = program.oracle
+    lease = held.lease
+    thing = held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
     is_lost = program.excuse(asked_ns, None, lease, things, reads=False) if lease else lambda: False
     session_id = lease.session_id if lease else ""
@@ -150,7 +156,9 @@ async def _work(program: Program, held: AsyncTemporary, block: Block, *, is_make
 
 async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
     """A restore cannot undo the keep of a program that comes back to repeat it, or of a thing that it does not know."""
-    oracle, lease, sent_ns = program.oracle, held.lease, program.now_ns
+    oracle = program.oracle
+    lease = held.lease
+    sent_ns = program.now_ns
     if lease and lease.lost.is_given_back:
         return await held.keep()
     intent = Intent(lease.resource if lease else str(held), block.things, sent_ns, renews=not lease)
@@ -170,7 +178,8 @@ async def _keep(program: Program, held: AsyncTemporary, block: Block, *, is_make
 
 async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:
     """The client takes back a ticket that it could not return."""
-    ttl_s, asked_ns = program.chance.choice(program.application.ticket_ttls_s), program.now_ns
+    ttl_s = program.chance.choice(program.application.ticket_ttls_s)
+    asked_ns = program.now_ns
     ticket = Ticket(thing.removesuffix(PART), asked_ns + ttl_s * NS_PER_S, is_lasting=ttl_s > 2 * TTL_S)
     ticket.has_ended = lambda: not ticket.text and program.stopped_ns < asked_ns
     program.oracle.tickets.append(ticket)

@@ -71,8 +71,11 @@ class Workers:
     def __init__(
         self, application: Application, oracle: WorkerOracle, transport: Transport, hosts: Sequence[Host]
     ) -> None:
-        self.application, self.oracle, self.transport = application, oracle, transport
-        self._world, self._hosts = application.world, hosts
+        self.application = application
+        self.oracle = oracle
+        self.transport = transport
+        self._world = application.world
+        self._hosts = hosts
         self.chance = self._world.random("workers")
         self._latest: dict[str, Worker] = {}
         self._troubled: set[str] = set()
@@ -104,7 +107,8 @@ class Workers:
                 self._after(BETWEEN_S[0], self._draw_step)
 
     def _hit(self, name: str, step: Step) -> None:
-        mishap, last_s = self.chance.choice(list(Mishap)), self.chance.choice(LAST_S)
+        mishap = self.chance.choice(list(Mishap))
+        last_s = self.chance.choice(LAST_S)
         self._world.note(f"fault {name} is {mishap} for {last_s} s at the step {step}")
         self.application.bitten[f"{mishap}_{step}"] += 1
         self._after(last_s, self._begin(mishap, self._latest[name].process, self.transport.network))
@@ -170,7 +174,9 @@ class Worker:
 
     async def _delete(self, task: Task) -> bool:
         """Send a delete that arrives before the embargo is over. If the store has to fence it, that is a violation."""
-        world, chance, store = self._world, self._workers.chance, self._workers.application.stores.own
+        world = self._world
+        chance = self._workers.chance
+        store = self._workers.application.stores.own
         self._workers.oracle.function_starts(self.process.name, task.fencing_token, task.path)
         answer: asyncio.Future[str] = self.process.loop.create_future()
         asked_ns = world.now_ns

@@ -21,7 +21,8 @@ LAST_MS = (50, 300, 800, 2_000, 4_000)
 FIRST_MS = 1_500
 REST_MS = 2_500
 """The pause between two episodes of a calm run."""
-TERMS_AFTER_FOLLOWER, TERMS_AFTER_LEADER = 1, 3
+TERMS_AFTER_FOLLOWER = 1
+TERMS_AFTER_LEADER = 3
 
 Kind = Callable[[Any, Host, int], None]
 """Takes the `Faults`, the affected host, and the duration in milliseconds."""
@@ -74,7 +75,8 @@ class Faults:
 
     def _begin_alone(self, last_ms: int) -> None:
         host = self._choose_host()
-        led, before = self._is_leader(host), self._oracle().term_max
+        led = self._is_leader(host)
+        before = self._oracle().term_max
         others = [each for each in self._hosts if each is not host]
         running = [each.node for each in others if each.is_up]
         self._strike(host, last_ms)
@@ -237,7 +239,8 @@ class Faults:
 
     def power_of_slow(self, host: Host, last_ms: int) -> None:
         """Stall several disks, then lose power with their pending writes. The first host stays down longest."""
-        slow, dark = self._minority_or_all(host), self._minority_or_all(host)
+        slow = self._minority_or_all(host)
+        dark = self._minority_or_all(host)
         slow = self._random.choice((slow, slow[1:]))
         for each in slow:
             each.speed.is_stalled = True

@@ -85,8 +85,12 @@ class Host:
 
     def replace_disk(self) -> None:
         """Give a machine that is off an empty disk, with which it joins a restored cluster."""
-        self.disk_id, self.damage, self.refuses = f"disk-{self.name}-of-{self._cluster.incarnation}", None, False
-        self.disk, self.book, self.founders = self._empty_disk(), None, None
+        self.disk_id = f"disk-{self.name}-of-{self._cluster.incarnation}"
+        self.damage = None
+        self.refuses = False
+        self.disk = self._empty_disk()
+        self.book = None
+        self.founders = None
 
     def _boot(self) -> ProcessClock:
         drift_ppm = self._chance.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
@@ -225,7 +229,8 @@ class Host:
 
     def opened(self) -> None:
         """The node has read its disk, and goes on."""
-        done, self.damage = self.damage, None
+        done = self.damage
+        self.damage = None
         if done is not None and done.must_refuse:
             self._cluster.world.fail(f"I2: {self.name} starts, and {done.path} is damaged at {done.offset}")
 

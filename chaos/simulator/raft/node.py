@@ -250,7 +250,8 @@ class RaftNode(LogListener):
 
     @override
     def on_entries(self, entries: Sequence[Entry], applied_index: int) -> None:
-        machine, oracle = self.checksums, self._cluster.oracle
+        machine = self.checksums
+        oracle = self._cluster.oracle
         for entry in entries:
             machine.apply(entry)
             term = self._pending.pop(entry.payload, None)
@@ -305,7 +306,8 @@ class RaftNode(LogListener):
     async def confirm(self) -> None:
         """Have leadership confirmed, and check what that promises."""
         oracle = self._cluster.oracle
-        entered_term, before = self.entered_term, oracle.acknowledged_max
+        entered_term = self.entered_term
+        before = oracle.acknowledged_max
         try:
             async with asyncio.timeout(2.0):
                 confirmation = await self.replica.confirm()

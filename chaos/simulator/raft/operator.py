@@ -19,7 +19,8 @@ from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.log import AddVoter, RemoveVoter, Role, SealVoters
 
 NAMES = ("n1", "n2", "n3", "n4", "n5", "n6", "n7")
-VOTERS_MIN, MEMBERS_MAX = 2, 6
+VOTERS_MIN = 2
+MEMBERS_MAX = 6
 FIRST_MS = 1_200
 PAUSE_MS = (1, 1, 200, 1_200)
 ASK_MS = (20, 200)

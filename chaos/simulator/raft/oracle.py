@@ -116,7 +116,8 @@ class RaftOracle:
     def said(self, source: str, target: str, frame: bytes) -> None:
         """`source` put a frame on its connection to `target`."""
         name, (generation, seen) = source, self._look(source)
-        source, target = f"{source}.{generation}", f"{target}.{self._look(target)[0]}"
+        source = f"{source}.{generation}"
+        target = f"{target}.{self._look(target)[0]}"
         if seen is not None:
             self.electorate.has_applied(seen)
         match wire.decode(frame[LENGTH_BYTES:]):

@@ -17,10 +17,15 @@ from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.raft.pysyncobj import virtual_time
 from garbagetruck.cluster.raft.settings import RaftSettings
 
-MEMBERS, LATECOMER, CORRUPT, REFOUNDED, ABSENTEE = "members", "latecomer", "corrupt", "refounded", "absentee"
+MEMBERS = "members"
+LATECOMER = "latecomer"
+CORRUPT = "corrupt"
+REFOUNDED = "refounded"
+ABSENTEE = "absentee"
 OPERATORS = (MEMBERS, LATECOMER, CORRUPT, REFOUNDED, ABSENTEE)
 """The kinds of faults that an operator causes."""
-THREE, FIVE = ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
+THREE = ("n1", "n2", "n3")
+FIVE = ("n1", "n2", "n3", "n4", "n5")
 LATE_SHARE, AGAIN_SHARE = 0.2, 0.2
 """Among storms with three nodes and membership changes: the shares with a late founder, and with a second bootstrap."""
 FAULTS_MS = 12_000
@@ -93,7 +98,9 @@ class RaftSimulation:
 
     def _draw_founders_fate(self, faults: Sequence[str]) -> tuple[Latecomer | None, Refounding | None]:
         """Draw whether one of three founders starts late, is bootstrapped again, or (mostly) neither."""
-        world, hosts, operator = self._world, self._hosts, self._operator
+        world = self._world
+        hosts = self._hosts
+        operator = self._operator
         drawn = world.random("founders").random() if self._members_change and not faults else 1.0
         if len(hosts) != len(THREE):
             return None, None
@@ -136,9 +143,11 @@ class RaftSimulation:
 
     def _propose(self) -> None:
         """Propose at every node that believes that it leads, as uninformed clients would."""
-        world, chance = self._world, self._clients
+        world = self._world
+        chance = self._clients
         for host in self._hosts:
-            node, size_bytes = host.node, chance.choice(PAYLOAD_BYTES)
+            node = host.node
+            size_bytes = chance.choice(PAYLOAD_BYTES)
             if node is not None:
                 node.main.post(0, partial(node.main.loop.call_soon, node.propose, size_bytes))
         if world.now_ns < QUIT_MS * NS_PER_MS:
@@ -166,7 +175,8 @@ class RaftSimulation:
             self._world.fail("I4: nothing is acknowledged, long after the last fault")
 
     def _result(self) -> Result:
-        oracle, faults = self._oracle, self._faults
+        oracle = self._oracle
+        faults = self._faults
         summary = (
             f"{len(self._hosts)} in {'calm' if faults.calm else 'storm'} acknowledged={oracle.acknowledgements} entries={oracle.applied_max}"
             f" terms={oracle.term_max} confirmed={oracle.confirmations} restored={oracle.restored_count}"

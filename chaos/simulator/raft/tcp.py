@@ -271,7 +271,8 @@ class End(asyncio.Transport):
     def reset_other(self) -> None:
         """Send a reset. If it is lost, the other end stays half open."""
         self.vanish()
-        wires, other = self._wires, self.other
+        wires = self._wires
+        other = self.other
         if wires.passes(self.station, other.station):
             wires.world.after(wires.delay_ns(self.station, other.station), other.reset)
 
@@ -283,7 +284,8 @@ class End(asyncio.Transport):
             self.process.post(0, lambda: self.process.loop.call_soon(self._lose))
 
     def _lose(self) -> None:
-        link, self._link = self._link, None
+        link = self._link
+        self._link = None
         if link is not None:
             link.connection_lost(None)
 
@@ -347,7 +349,9 @@ class _Connect:
     answer: "asyncio.Future[End | None]"
 
     def attempt(self) -> None:
-        wires, here, there = self.wires, self.here, self.there
+        wires = self.wires
+        here = self.here
+        there = self.there
         if not self.process.alive or self.answer.done():
             return
         if wires.passes(here, there) and wires.passes(there, here):
@@ -356,14 +360,17 @@ class _Connect:
             wires.world.after(RETRY_NS, self.attempt)
 
     def _arrive(self) -> None:
-        wires, there = self.wires, self.there
+        wires = self.wires
+        there = self.there
         if there.is_dark:
             self.attempt()
             return
         mine = None
         if there.accept is not None and there.listening is not None and self.process.alive:
-            accept, process = there.accept, there.listening
-            mine, other = End(wires, self.here, self.process), End(wires, there, process)
+            accept = there.accept
+            process = there.listening
+            mine = End(wires, self.here, self.process)
+            other = End(wires, there, process)
             mine.join(other)
             other.join(mine)
             process.post(0, lambda: process.loop.call_soon(self._accept, accept, other))

@@ -43,7 +43,8 @@ class DiskSpeed:
 
     def go_on(self) -> None:
         self.is_stalled = False
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for process, do in waiting:
             process.post(0, do)
 

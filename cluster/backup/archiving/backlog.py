@@ -93,7 +93,8 @@ class Backlog:
         return Mark(self._indexes[count - 1], self._clocks_ms[count - 1]) if count else self.base
 
     def _drop(self, count: int, why: str) -> None:
-        self.base, self.why_missing = self._mark(count), why
+        self.base = self._mark(count)
+        self.why_missing = why
         if count:
             del self._lines[: self._ends[count - 1] - self._dropped_bytes]
             self._dropped_bytes = self._ends[count - 1]

@@ -174,7 +174,8 @@ class Recorder(ApplyListener):
 
     async def _expire(self, incarnation: Incarnation) -> None:
         """Delete some old rows, if that is due."""
-        now_ns, clock_ms = self.monotonic_ns(), self.machine.clock_ms
+        now_ns = self.monotonic_ns()
+        clock_ms = self.machine.clock_ms
         back_ms = min(CLOCK_TRUSTED_AFTER_MS, self.retention_ms)
         if clock_ms < back_ms or (self._expired_ns is not None and now_ns - self._expired_ns < EXPIRE_S * NS_PER_S):
             return
@@ -184,7 +185,8 @@ class Recorder(ApplyListener):
             self._expired_ns = None
 
     def _note(self, extent: Extent | None) -> None:
-        before, self._extent = self._position, extent
+        before = self._position
+        self._extent = extent
         position = self._position
         if position is not None and position.incarnation == self.machine.incarnation:
             self._backlog.drop_recorded(position.index)

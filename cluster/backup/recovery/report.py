@@ -29,7 +29,8 @@ NO_REPEATS = (
 
 def report(restored: Restored[Any], level: int) -> dict[str, Any]:
     """`level` is the founder's. The counts are None if it has yet to apply entries, which will change them."""
-    source, is_stored = restored.source, isinstance(restored.source, StoredSource)
+    source = restored.source
+    is_stored = isinstance(restored.source, StoredSource)
     later_entries = source.later_entries if is_stored else 0
     counts = restored.holds._asdict()
     counts["claims_voided"] = counts.pop("claimed")

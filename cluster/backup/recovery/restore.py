@@ -198,12 +198,14 @@ def restore(
         place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
         origin = f"{place} at entry {found.last_index}"
         identity, succession = successor(settings, new, origin=origin, random=random)
-        state, holds = found.state, Queries(found.state).holdings()
+        state = found.state
+        holds = Queries(found.state).holdings()
         begin_incarnation(state, succession)
         assert state.quarantine is not None, "a restore begins one"
         wait_ms = max([state.quarantine.wait_ms, *(each.wait_ms for each in state.namespace_waits.values())])
         # One entry further, so that no two incarnations have two states at one index.
-        index, snapshot_id = found.last_index + 1, random.randbytes(ID_BYTES).hex()
+        index = found.last_index + 1
+        snapshot_id = random.randbytes(ID_BYTES).hex()
         write_folder(folder, identity, Beginning(pieces(state, index, found.term), snapshot_id, index, found.term))
         return Restored(identity, folder, found, holds, wait_ms)
 
@@ -284,7 +286,8 @@ async def first_snapshot_pieces(
     else:
         async for piece in storage.snapshots.read(source.snapshot.header.snapshot_id):
             yield piece
-    count, waiting = 0, bytearray()
+    count = 0
+    waiting = bytearray()
     async for chunk in _later_entries(storage, source, skips):
         count += 1
         waiting += chunk
@@ -297,7 +300,9 @@ async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -
     """Yield the entries after the snapshot as chunks. Raises EntriesMissing if some have disappeared."""
     if not source.later_entries:
         return
-    entries, size_bytes, count = list[LaterEntry](), 0, 0
+    entries = list[LaterEntry]()
+    size_bytes = 0
+    count = 0
     first_index = 1 if source.snapshot is None else source.snapshot.header.index + 1
     async for entry in storage.archive.read(source.incarnation, first_index, source.last_index):
         if not entry.payload:
@@ -308,7 +313,8 @@ async def _later_entries(storage: Storage, source: StoredSource, skips: Skips) -
         size_bytes += len(entry.payload)
         if size_bytes >= ENTRIES_BYTES:
             yield restoring.later(entries)
-            entries, size_bytes = [], 0
+            entries = []
+            size_bytes = 0
     if count != source.later_entries:  # the database failed over to a replica that lags
         raise EntriesMissing(source.incarnation, source.last_index)
     if entries:
@@ -321,7 +327,8 @@ def blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
     The iterator raises CancelledError once that task stops waiting, as after Ctrl-C. The loop then closes `pieces`,
     which would otherwise look like their normal end.
     """
-    loop, waiting = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    waiting = asyncio.current_task()
     assert waiting is not None, "somebody waits for who writes them"
 
     async def following() -> bytes | None:
@@ -426,7 +433,9 @@ async def _restore(
 ) -> Restored[StoredSource]:
     async with opened(section, settings.cluster.id, f"restore by {settings.node.id}") as storage:
         reserved, found = await _plan_restore(storage, wanted.point)
-        base, level, skips = None, settings.node.feature_level, skips_of(settings)
+        base = None
+        level = settings.node.feature_level
+        skips = skips_of(settings)
         read_up_to = partial(read, storage, point=wanted.point, location=described(section), skips=skips, level=level)
         if found.snapshots[0] is None:
             await read_up_to(found)  # fail before fencing if there was no cluster yet at that point

@@ -216,7 +216,8 @@ async def _look(storage: Storage, place: StorageLocation) -> list[OutsideSnapsho
 async def _verified(
     storage: Storage, snapshot: OutsideSnapshot, on_step: Callable[[OutsideSnapshot], None]
 ) -> OutsideSnapshot:
-    pieces, so_far = InspectionInPieces(), snapshot
+    pieces = InspectionInPieces()
+    so_far = snapshot
     try:
         async for chunk in storage.snapshots.read(snapshot.stored.header.snapshot_id):
             pieces.add(chunk)
@@ -232,7 +233,8 @@ async def _verified(
     header = found.header
     if header.cluster_id != storage.cluster_id:
         return replace(so_far, damage=f"its state is that of cluster {header.cluster_id}")
-    digest, said = f"{header.digest:016x}", snapshot.stored.header.digest
+    digest = f"{header.digest:016x}"
+    said = snapshot.stored.header.digest
     if digest != said:
         return replace(so_far, damage=f"the digest of its state is not {said}, as it says, but {digest}")
     return replace(so_far, leases=found.holds.leases, resources=found.holds.resources)

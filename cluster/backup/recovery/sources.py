@@ -146,7 +146,8 @@ def _read_file(path: Path, cluster_id: str, level: int) -> Source:
 
 
 def _read(folder: DataFolder, identity: NodeIdentity, skips: Skips, level: int) -> Source:
-    path, raft = folder.path, folder.raft
+    path = folder.path
+    raft = folder.raft
     if not raft.is_dir():
         raise NothingToRestore(f"{path} has no log: its node never began, or {raft} is gone")
     try:
@@ -321,7 +322,8 @@ async def read(
     last_index = 0 if snapshot is None else snapshot.header.index
     term = 0 if snapshot is None else snapshot.header.term
     written_ms = None if snapshot is None else snapshot.header.taken_at_ms
-    count, is_begun = 0, snapshot is not None
+    count = 0
+    is_begun = snapshot is not None
     if any(span.first_index <= last_index + 1 <= span.last_index for span in plan.spans):
         try:
             async for entry in storage.archive.read(plan.incarnation, last_index + 1, point.index):

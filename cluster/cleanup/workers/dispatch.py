@@ -151,7 +151,8 @@ class Dispatcher:
     # -- with a worker ----------------------------------------------------------------------------------------
 
     def _for_workers(self, registered: Registered, host: str, choose: Choose) -> Iterator[Match]:
-        name, workers = registered.settings.name, self._roster.hosts(registered.settings.name)[host]
+        name = registered.settings.name
+        workers = self._roster.hosts(registered.settings.name)[host]
         slots_max = registered.settings.slots_max or SLOTS_MAX
         available = [each for each in workers if each.is_available]
         ahead = {each: each.ahead for each in available}

@@ -58,7 +58,8 @@ class WorkerHandler(Handler):
             check_keys(parameters, ("path",), "give `path` alone; `host` needs a handler with `per_host = true`")
             return worker_prefix(self._name) + _checked_path(parameters)
         check_keys(parameters, ("path", "host"), "give `path` and `host`")
-        host, path = parameters.get("host", ""), _checked_path(parameters)
+        host = parameters.get("host", "")
+        path = _checked_path(parameters)
         if not HOST_FORM.fullmatch(host):
             problem = "is not the id of a host" if host else "is missing"
             raise InvalidParametersError("host", problem, "give the id that the worker has stored in its root")

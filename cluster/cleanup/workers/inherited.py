@@ -33,7 +33,8 @@ def inherited_report(machine: Queries, answer: worker_pb2.TaskAnswer, grant: Gra
     if not machine.features.long_claims or (generation := _GENERATION.match(answer.task_id)) is None:
         return None
     for resource in machine.cleanups(None, [ResourceState.CLAIMED], int(generation[0], 16) - 1, 1).items:
-        claim, cleanup = resource.claim, resource.cleanup
+        claim = resource.claim
+        cleanup = resource.cleanup
         assert claim is not None, "a claimed resource has its claim"
         assert cleanup is not None, "what is claimed has a cleanup"
         key = idempotency_key(machine.cluster_id, *resource.key, resource.generation, resource.step)

@@ -220,7 +220,8 @@ class Roster:
             return worker_pb2.PollResponse()
         self._check_handler(request)
         if worker is None:
-            worker, wait_s = self._admit(request, grant), 0
+            worker = self._admit(request, grant)
+            wait_s = 0
         elif (request.handler, request.host) != (worker.offer.handler, worker.offer.host):
             raise WorkerRefused(
                 "INVALID_ARGUMENT", "worker_id", "has another handler or host; draw one for each worker"
@@ -275,7 +276,8 @@ class Roster:
     # -- coming and going -------------------------------------------------------------------------------------
 
     def _check_handler(self, request: worker_pb2.PollRequest) -> None:
-        name, registered = request.handler, self._registry.find(request.handler)
+        name = request.handler
+        registered = self._registry.find(request.handler)
         if registered is None:
             remedy = f'add [handlers.{name}] with kind = "worker" to the configuration of each node'
             raise WorkerRefused("UNKNOWN_HANDLER", "handler", f"the leader has no handler {name!r}; {remedy}")
@@ -329,7 +331,8 @@ class Roster:
                 worker.absence = loop.call_later(ABSENT_AFTER_S, self._remove, worker, "it has stopped polling")
 
     def _remove(self, worker: Worker, why: str = "") -> None:
-        offer, hosts = worker.offer, self._by_host[worker.offer.handler]
+        offer = worker.offer
+        hosts = self._by_host[worker.offer.handler]
         del self._workers[worker.key]
         hosts[offer.host].remove(worker)
         if not hosts[offer.host]:

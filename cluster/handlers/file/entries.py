@@ -224,7 +224,8 @@ def entries_of(shard: Shard) -> Iterator[Entry]:
     for found in filter(None, map(NAME.fullmatch, shard.names())):
         if found["part"] in (None, RESTORED):
             continue
-        name, note = found[0], shard.note(found["key"])
+        name = found[0]
+        note = shard.note(found["key"])
         if (status := shard.look(name)) is None:
             continue
         if note is not None and found["part"] != PURGING and name != thing_name(found["key"], note):

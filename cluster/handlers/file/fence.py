@@ -149,20 +149,25 @@ class FenceTable:
         key = int.from_bytes(hashlib.blake2b(target.encode(), digest_size=8).digest(), "little") or 1
         offset = _TABLE_AT + (key % BUCKETS) * _BUCKET.size
         bucket = [*_BUCKET.unpack(os.pread(self._descriptor, _BUCKET.size, offset).ljust(_BUCKET.size, b"\0"))]
-        keys, tokens = bucket[1::3], bucket[2::3]
+        keys = bucket[1::3]
+        tokens = bucket[2::3]
         if key in keys:
             entry = 1 + 3 * keys.index(key)
             seen, noted = bucket[entry + 1 : entry + 3]
         else:
             lowest = min(tokens)  # an unused entry, or else the one to evict
             entry = 1 + 3 * tokens.index(lowest)
-            seen, noted = bucket[0], _NOTHING
+            seen = bucket[0]
+            noted = _NOTHING
             bucket[0] = max(seen, lowest)
         if token < seen:
             raise OvertakenError(token, seen)
         self._changed = token > seen or key not in keys
         bucket[entry : entry + 3] = key, token, noted
-        self._target, self._offset, self._bucket, self._entry = target, offset, bucket, entry
+        self._target = target
+        self._offset = offset
+        self._bucket = bucket
+        self._entry = entry
         return None if noted == _NOTHING else noted
 
     def note(self, target: str, fingerprint: bytes) -> None:
@@ -188,7 +193,8 @@ class Fence:
 
     def __init__(self, root: str, cluster_id: str, owners: Collection[int] = (), founded_ms: int = 0) -> None:
         """`root` has no links. `owners` is as for `open_plain`, and `founded_ms` as in `CleanupCall`."""
-        self._root, self._owners = root, owners
+        self._root = root
+        self._owners = owners
         self._founded_ms = founded_ms
         self._name = f"{RESERVED_PREFIX}fence-{hashlib.blake2b(cluster_id.encode(), digest_size=6).hexdigest()}"
         self._path = f"{root}/{self._name}"
@@ -313,5 +319,6 @@ class Fence:
 
     def _drop(self) -> None:
         if self._descriptor >= 0:
-            descriptor, self._descriptor = self._descriptor, -1
+            descriptor = self._descriptor
+            self._descriptor = -1
             os.close(descriptor)  # on NFS it may raise, and has closed the file all the same

@@ -67,7 +67,8 @@ class Room:
         """Why the floor does not apply as it is written."""
         self._floor = floor
         self._largest_bytes = 0
-        self._bytes, self._inodes = _Gauge(), _Gauge()
+        self._bytes = _Gauge()
+        self._inodes = _Gauge()
 
     def look(self, disk: os.statvfs_result, now_ms: int) -> None:
         self.free_bytes, self.total_bytes = _plausible(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
@@ -76,9 +77,11 @@ class Room:
             return
         # A ZFS dataset shrinks as its pool fills. A floor that once fitted still holds then.
         self._largest_bytes = max(self._largest_bytes, self.total_bytes)
-        self.floor_bytes, self.problem = self._floor.size_bytes or int(self._floor.share * self.total_bytes), ""
+        self.floor_bytes = self._floor.size_bytes or int(self._floor.share * self.total_bytes)
+        self.problem = ""
         if not self.total_bytes:
-            self.floor_bytes, self.problem = 0, "the disk does not tell its free space, so no floor keeps it free"
+            self.floor_bytes = 0
+            self.problem = "the disk does not tell its free space, so no floor keeps it free"
         elif self.floor_bytes > self._largest_bytes:
             self.floor_bytes = int(FALLBACK_SHARE * self.total_bytes)
             self.problem = f"the floor of free space is larger than the disk, so {FALLBACK_SHARE:.0%} applies; lower it"
@@ -122,7 +125,8 @@ class _Gauge:
         self.awaited += amount
 
     def read(self, free: int, floor: float, now_ms: int) -> None:
-        shown, self.free = max(0, free - self.free), free
+        shown = max(0, free - self.free)
+        self.free = free
         has_come = 2 * shown >= self.awaited  # writers may have taken the rest at once
         is_over = has_come or free < self.free_min or time.monotonic() >= self.until_s
         self.awaited = 0 if is_over else self.awaited - shown

@@ -257,7 +257,8 @@ class FileHandler(BatchHandler):
 
     @override
     async def stop(self) -> None:
-        watchers, self._watchers = self._watchers, []
+        watchers = self._watchers
+        self._watchers = []
         for watcher in watchers:
             watcher.cancel()
         await asyncio.gather(*watchers, return_exceptions=True)
@@ -298,7 +299,8 @@ class FileHandler(BatchHandler):
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         """Whatever does not end with one short turn goes on in a task of its own."""
-        states, removals = self._states.copy(), dict[int, Removal]()
+        states = self._states.copy()
+        removals = dict[int, Removal]()
         async with separate_calls(answer) as start:
             with Inbox() as inbox:
                 for position, call in enumerate(calls):
@@ -446,7 +448,8 @@ class FileHandler(BatchHandler):
 
     def _queue(self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int) -> GatheredCalls[Batch]:
         if root.name not in queues:
-            identity, state = self._identity(root.name), self._states[root.name]
+            identity = self._identity(root.name)
+            state = self._states[root.name]
 
             def begin_batch() -> Batch:
                 return Batch(Folders(root, identity, None if self._ids is None else state.confirm))
@@ -462,10 +465,13 @@ class FileHandler(BatchHandler):
 
     async def _purge(self, name: str) -> None:
         """Measure a root and purge its trash, also when the option is off: the trash may be older than that setting."""
-        pause_s, logged = FIRST_PURGE_S, ""
+        pause_s = FIRST_PURGE_S
+        logged = ""
         while True:
             await asyncio.sleep(pause_s)
-            state, purger, pause_s = self._states[name], self._purgers[name], PAUSE_S_MIN
+            state = self._states[name]
+            purger = self._purgers[name]
+            pause_s = PAUSE_S_MIN
             if state.identity is None:
                 continue
             folders = Folders(state.root, state.identity)
@@ -603,7 +609,8 @@ def file_handlers(
     run_blocking: RunBlocking, markers: Markers | None = None
 ) -> Callable[[Mapping[str, object], str], FileHandler]:
     """The factory of all `file` handlers of a process. It raises `HandlerSettingsError`."""
-    configured, real = RootTable(), RootTable()
+    configured = RootTable()
+    real = RootTable()
     shared = markers or Markers()
 
     def make(options: Mapping[str, object], name: str) -> FileHandler:
@@ -624,7 +631,8 @@ def file_handlers(
 
 def configured_roots(handlers: Iterable[HandlerSettings]) -> list[str]:
     """The roots of the `file` handlers among these, without a look at a disk. Raises `HandlerSettingsError`."""
-    table, paths = RootTable(), list[str]()
+    table = RootTable()
+    paths = list[str]()
     for name, options in ((each.name, each.options) for each in handlers if each.kind == SCHEME):
         own = [root.configured for root in _read_roots(name, read_options(name, options, FileOptions).roots)]
         table.enter(name, own)

@@ -55,14 +55,16 @@ def markers_above(real: str) -> Iterator[Path]:
 
 def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
     """The host files and markers in the nearest folders below a root. Links and mount points are not entered."""
-    folders, left = deque([real]), ENTRIES_MAX
+    folders = deque([real])
+    left = ENTRIES_MAX
     while folders:
         folder = folders.popleft()
         with contextlib.suppress(OSError), pinned(folder) as held:
             if folder != real and os.path.lexists(held / HOST_FILE):
                 yield Path(folder, HOST_FILE)
         for entry in islice(_entries(folder), left) if left else ():
-            left, path = left - 1, f"{folder}/{entry.name}"
+            left = left - 1
+            path = f"{folder}/{entry.name}"
             if folder != real and entry.name.startswith(MARKER_PREFIX):
                 yield Path(path)
             with contextlib.suppress(OSError):

@@ -178,7 +178,8 @@ class Purger:
 
     def _needs_purge(self, trash: Trash) -> bool:
         self._look_at_disk(trash.descriptor)
-        last, so_far = self._size, self._survey.size
+        last = self._size
+        so_far = self._survey.size
         return self._room.needs_purge(max(last.disk_bytes, so_far.disk_bytes), max(last.inodes, so_far.inodes))
 
     def _make_room(self, trash: Trash) -> None:
@@ -226,7 +227,8 @@ class Purger:
             latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or math.inf)
             self._pass, self.space = _Pass(trash.shards(), latest_ms), replace(self.space, purge_problem="")
         if self._pass is not None and self._go_on(trash, self._pass, now_ms):
-            self._next_ms, self._pass = max(self._pass.next_ms, now_ms + _pause_ms(self._pass.listing_s)), None
+            self._next_ms = max(self._pass.next_ms, now_ms + _pause_ms(self._pass.listing_s))
+            self._pass = None
 
     def _go_on(self, trash: Trash, current: _Pass, now_ms: int) -> bool:
         """Return whether the pass has ended."""
@@ -288,7 +290,8 @@ def _pause_ms(listing_s: float) -> float:
 
 def _due_times(shard: Shard) -> Iterator[tuple[str, int]]:
     """Each thing, and each note without a thing, with its time on the running clock. A thing's name holds its time."""
-    notes, keys_of_things = [], set()
+    notes = []
+    keys_of_things = set()
     for found in filter(None, map(NAME.fullmatch, shard.names())):
         if found["part"] in (None, RESTORED):
             notes.append(found)

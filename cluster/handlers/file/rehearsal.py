@@ -69,7 +69,8 @@ def rehearse(real: str, folder: int, owner: int | None, *, with_trash: bool) -> 
     """Return why cleanups would go wrong in the open root. `owner` is that of its new files."""
     if problem := spelling_problem(real) or (trash_problem(real, owner) if with_trash else None):
         return problem
-    first, second = probe_name(), probe_name()
+    first = probe_name()
+    second = probe_name()
     try:
         _touch(folder, first)
         if with_trash:

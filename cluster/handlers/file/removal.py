@@ -172,7 +172,8 @@ class Removal:
         """`device` is that of the place's root."""
         self._remove_empty_folders = remove_empty_folders and not call.within_kept
         self.place = place
-        self._device, self._is_nfs = device, is_nfs(device)
+        self._device = device
+        self._is_nfs = is_nfs(device)
         self._fence = fence
         self.call = call
         self._directories = directories
@@ -332,7 +333,8 @@ class Removal:
         status = look(parent, self.place.name)
         if status is None or not stat.S_ISDIR(status.st_mode):
             return
-        point, until_s = mount_within(self._path), self.call.remaining_s() / 2
+        point = mount_within(self._path)
+        until_s = self.call.remaining_s() / 2
         if not point and os.major(self._device) == 0 and mount_of(self._path, self._device)[1] == "btrfs":
             point = subvolume_within(self._path, self._device, lambda: self.call.remaining_s() > until_s)
         if point:
@@ -391,7 +393,8 @@ class Removal:
         self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable, noted: bytes | None
     ) -> int | None:
         """Compare, rename, compare, and remove what the descriptor was opened on."""
-        call, name = self.call, self.place.name
+        call = self.call
+        name = self.place.name
         check_removable(status, parent, name, self._device, directories=self._directories)
         if identity(status) != self._identity and not self._own_changes.explain(call.identity, status):
             raise changed(call.identity, identity(status))
@@ -416,7 +419,8 @@ class Removal:
                 return None
             self._untouched &= error.errno in _REFUSALS
             raise
-        self._renamed, self._untouched = True, False
+        self._renamed = True
+        self._untouched = False
         moved = look(parent, self._tombstone)
         if moved is None:
             self._removed = True  # it was there, and this attempt took its name
@@ -430,7 +434,8 @@ class Removal:
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
         """Remove the thing under its own name. After `IN_PLACE_MAX` things, the next turn tries the rename again."""
-        name, left = self.place.name, IN_PLACE_MAX
+        name = self.place.name
+        left = IN_PLACE_MAX
 
         def note_progress(removed: os.stat_result) -> None:
             nonlocal left
@@ -483,7 +488,8 @@ class Removal:
         if not stat.S_ISDIR(status.st_mode):
             os.unlink(self._tombstone, dir_fd=parent)
             self._deleted_bytes += bytes_of(status)
-            self._removed, self._has_tombstone = True, False
+            self._removed = True
+            self._has_tombstone = False
             return None
         try:
             os.rmdir(self._tombstone, dir_fd=parent)
@@ -491,7 +497,8 @@ class Removal:
             if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
             return status.st_ino
-        self._removed, self._has_tombstone = True, False
+        self._removed = True
+        self._has_tombstone = False
         return None
 
     def _put_back(self, parent: int, reason: str) -> None:
@@ -510,7 +517,8 @@ class Removal:
 
         The refusal counts as being below the floor: the disk's figures show no quota, and may be better a moment later.
         """
-        key, note = self.call.idempotency_key, None
+        key = self.call.idempotency_key
+        note = None
         try:
             trash = batch.trash(self._owner)
             with trash.shard(key, create=True) as shard, shard.locked():
@@ -518,7 +526,8 @@ class Removal:
                     raise StoppedError
                 note = self._note(parent, status, self._purger.clock.now_ms(trash))
                 moved = shard.put(key, note, parent, self.place.name)
-                self._renamed, self._untouched = True, False
+                self._renamed = True
+                self._untouched = False
                 if moved is not None and (not is_same_after_rename(status, moved) or self._has_moved(parent)):
                     self._take_back(shard, note, parent, REPLACED)
         except OSError as error:
@@ -550,7 +559,8 @@ class Removal:
             self._trashed_bytes = bytes_of(status)
 
     def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
-        call, now_ms = self.call, wall_ms()
+        call = self.call
+        now_ms = wall_ms()
         above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(self.place.parents)))]
         return Note(
             path=self.place.path,
@@ -566,7 +576,8 @@ class Removal:
 
     def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
         """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
-        key, folders = self.call.idempotency_key, batch.folders
+        key = self.call.idempotency_key
+        folders = batch.folders
         if not batch.has_trash() or not has_note(folders.root(), key, self._owner):
             return False
         if not folders.fresh:
@@ -607,7 +618,8 @@ class Removal:
         return not was_restored or fingerprint(present) != note.fingerprint
 
     def _erase(self, root: int) -> None:
-        name, self._to_erase = self._to_erase, ""
+        name = self._to_erase
+        self._to_erase = ""
         if not self.call.may_proceed():
             raise StoppedError
         with opened_trash(root, owner=self._owner) as trash, trash.shard(name) as shard:

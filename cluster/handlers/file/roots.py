@@ -147,7 +147,8 @@ class Markers:
         Returns the id, or "" if there is none yet. If the disk is full, the next call tries again.
         """
         # By descriptor: if the disk was unmounted just now, its path leads to the folder that must not be marked.
-        digest, is_marked = digest_of(real), self.is_marked(real, folder)
+        digest = digest_of(real)
+        is_marked = self.is_marked(real, folder)
         stored = self._stored(digest)
         if is_marked and stored is None:
             self._waits_until_s.setdefault(digest, time.monotonic() + WAIT_FOR_ID_S)

@@ -78,7 +78,8 @@ def find(trash: RootTrash, selection: Selection) -> Selected:
     for path in paths:
         for folder in _upwards(path)[1:] if path.startswith(prefix) else ():
             below.setdefault(folder, []).append(path)
-    found, matched = Selected(), set[str]()
+    found = Selected()
+    matched = set[str]()
     for entry in filter(selection.in_period, trash.entries()):
         named = [each for each in _upwards(entry.path) if each in paths] if paths else []
         is_folder = entry.size is None

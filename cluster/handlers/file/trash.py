@@ -105,7 +105,8 @@ def has_note(root: int, key: str, owner: int | None) -> bool:
 
 def _is_foreign(root: int, key: str, owner: int | None) -> bool:
     """Whether the trash or the key's shard is no folder of our user. Raises `OSError` if our own trash is closed."""
-    owner, device = os.geteuid() if owner is None else owner, device_of(os.fstat(root))
+    owner = os.geteuid() if owner is None else owner
+    device = device_of(os.fstat(root))
     looks = (look(root, each.encode()) for each in (TRASH, f"{TRASH}/{key[:2]}"))
     return any(each is None or _distrust(each, owner, device) for each in looks)
 
@@ -212,7 +213,8 @@ class Shard:
         with closing(open_plain("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
                 _hand_over(lock, self._owner)
-            until_s, opened = time.monotonic() + self._lock_wait_s, os.fstat(lock)
+            until_s = time.monotonic() + self._lock_wait_s
+            opened = os.fstat(lock)
             while not try_lock(lock, opened.st_dev):
                 if time.monotonic() >= until_s:
                     raise LockHeldError(path_of(lock))

@@ -278,7 +278,9 @@ class Folders:
 
     def forget(self) -> None:
         """Close the cached folder."""
-        descriptors, self._descriptor, self._top = {self._descriptor, self._top}, None, None
+        descriptors = {self._descriptor, self._top}
+        self._descriptor = None
+        self._top = None
         for descriptor in descriptors:
             if descriptor is not None:
                 os.close(descriptor)
@@ -518,7 +520,8 @@ class _Emptying:
                 raise ForbiddenError("a folder was moved out of the root while it was being emptied")
 
     def _move_to(self, descriptor: int) -> None:
-        former, self._current = self._current, descriptor
+        former = self._current
+        self._current = descriptor
         os.close(former)
 
     def _remove_folder(self, name: bytes, cause: OSError | None = None) -> None:

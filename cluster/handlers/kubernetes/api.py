@@ -118,7 +118,8 @@ class Api:
 
     async def identify_cluster(self) -> str:
         """The cluster's UID. Empty if the account may not read it, and need not."""
-        uid, expected = await self._read_uid(), self._required_uid
+        uid = await self._read_uid()
+        expected = self._required_uid
         if expected and not uid:
             remedy = "allow `get` of that namespace, or set verify_cluster = false"
             raise ApiError(f"the account may not read the UID of kube-system, which identifies the cluster; {remedy}")

@@ -95,7 +95,8 @@ class ApiConnection:
         return place_of_server(str(self._client.base_url))
 
     async def close(self) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             await client.aclose()
 
@@ -104,7 +105,8 @@ class ApiConnection:
     ) -> ApiResponse:
         """Send it once, or after a 401 once more with a new token. Raises `ApiError` if there is no answer."""
         assert self._client is not None, "it was opened"
-        server, content = self._client.base_url, bytearray()
+        server = self._client.base_url
+        content = bytearray()
         try:
             async with self._client.stream(method, path, json=body, headers={"Accept": accept}) as response:
                 async for chunk in response.aiter_bytes():
@@ -178,7 +180,8 @@ def _describe_cluster(config: SingleConfig, written: Mapping[str, Any]) -> dict[
 
 
 def _read_yaml(path: str) -> Any:
-    text, depth = read_text(path, PEM_BYTES_MAX), 0
+    text = read_text(path, PEM_BYTES_MAX)
+    depth = 0
     with blaming(path):
         for values, event in enumerate(yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))):
             depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
@@ -187,7 +190,8 @@ def _read_yaml(path: str) -> Any:
 
 
 def _tls_context(config: SingleConfig) -> ssl.SSLContext:
-    cluster, user = config.cluster, config.user
+    cluster = config.cluster
+    user = config.user
     with ExitStack() as files:
 
         def pem(path: str | None, data: str | None) -> str:
@@ -205,7 +209,8 @@ def _tls_context(config: SingleConfig) -> ssl.SSLContext:
         else:
             context = httpx2.create_ssl_context(trust_env=False)
         if user and (user.client_cert or user.client_cert_data):
-            certificate, key = pem(user.client_cert, user.client_cert_data), pem(user.client_key, user.client_key_data)
+            certificate = pem(user.client_cert, user.client_cert_data)
+            key = pem(user.client_key, user.client_key_data)
             context.load_cert_chain(certificate, key, password="")  # without one, OpenSSL would ask on the terminal
     # Python 3.13 sets this, and then rejects authorities that kubectl accepts, as those of old EKS clusters.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -268,7 +273,8 @@ class _PlugIn(httpx2.Auth):
         yield request
 
     async def _run(self) -> str:
-        plug_in, failure = self._plug_in, f"the kubeconfig's plug-in {self._program}"
+        plug_in = self._plug_in
+        failure = f"the kubeconfig's plug-in {self._program}"
         variables = {each.name: each.value for each in plug_in.env or ()} | {"KUBERNETES_EXEC_INFO": self._asked}
         try:
             process = await asyncio.create_subprocess_exec(

@@ -182,7 +182,8 @@ def _without_deleting(found: FoundObject, call: CleanupCall, label: str) -> Clea
 
 
 def _reason_to_spare(found: FoundObject, call: CleanupCall, label: str) -> str | None:
-    uid, first = found.metadata.uid, call.first_identity or call.identity
+    uid = found.metadata.uid
+    first = call.first_identity or call.identity
     remedy = "delete it yourself and retry the cleanup, or discard the cleanup"
     if first not in (ABSENT, uid):
         return f"the object was re-created, so it stays: its UID was {first}, and is {uid}; {remedy}"

@@ -171,7 +171,8 @@ class Place:
 def locate(parameters: Mapping[str, str], options: KubernetesOptions) -> Place:
     """Find the place that the parameters name. Raises `InvalidParametersError`."""
     check_keys(parameters, ("kind", "namespace", "name", "uid"), "give `kind`, `namespace` and `name`")
-    kind, name = _kind(parameters.get("kind", ""), options.kinds), parameters.get("name", "")
+    kind = _kind(parameters.get("kind", ""), options.kinds)
+    name = parameters.get("name", "")
     if not _NAME.fullmatch(name):
         remedy = "give the object's metadata.name: 1 to 253 of a-z, 0-9, `-`, `.` and `:`"
         raise InvalidParametersError("name", "is missing, or not the name of an object", remedy)

@@ -34,11 +34,14 @@ class Account:
     """The buckets of one store, and the credentials for them. Making it reads files, and connects to nothing."""
 
     def __init__(self, options: S3Options) -> None:
-        self._options, given = options, options.credentials
+        self._options = options
+        given = options.credentials
         self._given = given and Credentials(given.access_key_id, given.secret_access_key, given.session_token)
         self._source: Any = None
         self._keys: Any = None
-        self._problem, self._read_at_s, self._patience = "", 0.0, Backoff(CREDENTIALS_WAIT_S, math.inf)
+        self._problem = ""
+        self._read_at_s = 0.0
+        self._patience = Backoff(CREDENTIALS_WAIT_S, math.inf)
         self.is_stale = False
         """Whether the store has refused the keys. botocore renews them, but would never search for others."""
         presigned = _presign(options)
@@ -78,7 +81,8 @@ class Account:
                 session = get_session()  # a session reads its files once
                 session.set_config_variable("region", self._options.region)
                 source = session.get_credentials() or source
-            self._keys, self._source = source and source.get_frozen_credentials(), source
+            self._keys = source and source.get_frozen_credentials()
+            self._source = source
             self._problem = "none were found"
         except Exception as error:  # noqa: BLE001 - a source may be any program or service
             is_quoted = isinstance(error, CredentialRetrievalError)  # with the source's output, which may hold a secret

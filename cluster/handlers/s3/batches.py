@@ -93,7 +93,8 @@ class Batches:
         Return for each: True if it was deleted, False if it was gone, or an error. Return nothing if they were not
         sent, as for one object alone, or where the bucket takes no batch.
         """
-        bucket, part = self._buckets[place.bucket], _Part(objects, may_proceed, timeout_s)
+        bucket = self._buckets[place.bucket]
+        part = _Part(objects, may_proceed, timeout_s)
         if not bucket.is_fenced and time.monotonic() < bucket.probe_at_s:
             return {}
         if bucket.gathered and _size(bucket.gathered) + len(objects) <= OBJECTS_MAX:

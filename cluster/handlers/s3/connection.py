@@ -116,7 +116,8 @@ class StoreConnection:
         return Account(self._options)
 
     async def close(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await session.close()
 
@@ -169,7 +170,9 @@ def _name_region(answer: Answer, configured: str) -> None:
 
 def _read_answer(response: aiohttp.ClientResponse, body: bytes) -> Answer:
     """Raises for a success whose body is no XML. Of a proxy's error page, only the status counts."""
-    status, has_failed, root = response.status, response.status >= HTTPStatus.MULTIPLE_CHOICES, ET.Element("")
+    status = response.status
+    has_failed = response.status >= HTTPStatus.MULTIPLE_CHOICES
+    root = ET.Element("")
     with suppress(ET.ParseError, ValueError, LookupError) if has_failed or not body else nullcontext():
         root = ET.fromstring(body)  # noqa: S314 - it loads no external entity
     if _name(root) == "Error":  # a store may fail after it has sent the status of a success

@@ -12,15 +12,18 @@ _ALGORITHM = "GOOG4-HMAC-SHA256"
 
 def sign(key_id: str, secret: str, method: str, url: URL, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
     """Return `headers` with those of the signature. They include `Host`."""
-    now, content = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), hashlib.sha256(body).hexdigest()
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    content = hashlib.sha256(body).hexdigest()
     signed = {name.lower(): value for name, value in headers.items()}
     signed = dict(sorted((signed | {"x-goog-date": now, "x-goog-content-sha256": content}).items()))
     query = "&".join(
         map("=".join, sorted(each.partition("=")[::2] for each in url.raw_query_string.split("&") if each))
     )
-    lines, names = "".join(f"{name}:{value}\n" for name, value in signed.items()), ";".join(signed)
+    lines = "".join(f"{name}:{value}\n" for name, value in signed.items())
+    names = ";".join(signed)
     digest = hashlib.sha256(f"{method}\n{url.raw_path}\n{query}\n{lines}\n{names}\n{content}".encode()).hexdigest()
-    scope, signature = f"{now[:8]}/auto/storage/goog4_request", f"GOOG4{secret}".encode()
+    scope = f"{now[:8]}/auto/storage/goog4_request"
+    signature = f"GOOG4{secret}".encode()
     for part in (*scope.split("/"), f"{_ALGORITHM}\n{now}\n{scope}\n{digest}"):
         signature = hmac.digest(signature, part.encode(), "sha256")
     fields = f"Credential={key_id}/{scope}, SignedHeaders={names}, Signature={signature.hex()}"

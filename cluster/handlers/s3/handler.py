@@ -213,7 +213,10 @@ class S3Handler(BatchHandler):
 
     async def _look_again(self, removed: Contents) -> CleanupResult | None:
         """Fail if a removed thing is still listed, and go on if one has hidden others. The rest was written since."""
-        store, bucket, prefix, limit = self._store, removed.place.bucket, removed.place.key, self._options.objects_max
+        store = self._store
+        bucket = removed.place.bucket
+        prefix = removed.place.key
+        limit = self._options.objects_max
         try:
             left = (await store.below(bucket, prefix, limit, confirm=False))[0] if removed.found else []
             uploads = (await store.uploads_below(bucket, prefix, limit))[0] if removed.uploads else []
@@ -233,7 +236,8 @@ class S3Handler(BatchHandler):
 
     async def _unfenced(self, place: Place) -> str | None:
         """Return why the chosen fence does not hold in this bucket, or None. Raises `StoreError`."""
-        store, bucket = self._store, place.bucket
+        store = self._store
+        bucket = place.bucket
         match self._options.fence:
             case "version" if not await store.has_versions(bucket):
                 return f"{bucket} does not keep versions, so nothing fences: enable versioning, or choose another fence"
@@ -262,7 +266,8 @@ class S3Handler(BatchHandler):
 
     async def _problem_with(self, bucket: str, allowed: str) -> StoreError | None:
         """What keeps the handler from cleaning below one of the operator's prefixes."""
-        store, prefix = self._store, "" if allowed == EVERY_KEY else allowed
+        store = self._store
+        prefix = "" if allowed == EVERY_KEY else allowed
         try:
             list_keys = store.versions if self._options.fence == "version" else store.objects
             await list_keys(bucket, prefix, 1)

@@ -83,16 +83,21 @@ class Looks:
 
     async def _list(self, place: Place, shared: Shared, *, confirm: bool) -> Contents:
         """List what is not shared. With `confirm`, a list without objects is followed by a look of another kind."""
-        store, bucket, key, limit = self._store, place.bucket, place.key, self._limit
+        store = self._store
+        bucket = place.bucket
+        key = place.key
+        limit = self._limit
         if shared.put_off is not None:
             raise shared.put_off
         if place.upload_id:
             wanted = Upload(key, place.upload_id)
             return Contents(place, (), (wanted,) if await store.has_upload(bucket, wanted) else (), is_complete=True)
-        found, more = shared.found.get(place), False
+        found = shared.found.get(place)
+        more = False
         if found is None or (confirm and not found):
             found, more = await (store.below if place.is_prefix else store.of_key)(bucket, key, limit, confirm=confirm)
-        uploads, more_uploads = shared.uploads.get(place, []), False
+        uploads = shared.uploads.get(place, [])
+        more_uploads = False
         if self._options.uploads and place not in shared.uploads:
             unfinished = store.uploads_below if place.is_prefix else store.uploads
             uploads, more_uploads = await unfinished(bucket, key, limit)
@@ -102,7 +107,8 @@ class Looks:
 
     async def share(self, batch: Iterable[Mapping[str, str]], wait_s: float, *, is_first: bool) -> Shared:
         """List together what lies below one of the operator's prefixes, above which the account may not list."""
-        shared, groups = Shared(), defaultdict[tuple[str, str], list[Place]](list)
+        shared = Shared()
+        groups = defaultdict[tuple[str, str], list[Place]](list)
         for parameters in batch:
             with suppress(InvalidParametersError):  # its own look tells of that
                 if not (place := locate(parameters, self._options.buckets)).upload_id:
@@ -124,7 +130,8 @@ class Looks:
 
     async def _read_pages(self, bucket: str, prefix: str, places: list[Place], shared: Shared) -> None:
         """Each page begins at the first place that no page has reached, and so skips what lies between."""
-        size, poor_pages = FIRST_ENTRIES_PER_PLACE * len(places), 0
+        size = FIRST_ENTRIES_PER_PLACE * len(places)
+        poor_pages = 0
         while len(places) > 1 and poor_pages < POOR_PAGES_MAX:
             entries, more = await self._store.page(bucket, prefix, places[0].key, size)
             end = entries[-1].key if entries else ""
@@ -139,7 +146,8 @@ class Looks:
             size = ENTRIES_PER_PLACE_MAX * len(places)
 
     async def _search_uploads(self, bucket: str, prefix: str, places: list[Place], shared: Shared) -> None:
-        store, limit = self._store, ENTRIES_PER_PLACE_MAX * len(places)
+        store = self._store
+        limit = ENTRIES_PER_PLACE_MAX * len(places)
         search, prefix = (store.uploads, "") if store.is_minio else (store.uploads_below, prefix)
         uploads, more = await search(bucket, prefix, limit)
         uploads.sort()

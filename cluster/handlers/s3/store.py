@@ -169,7 +169,8 @@ class Store:
         more = by_version and more and (self._is_seaweedfs or len(found) == len(listed))  # longer keys come later
         if self._is_seaweedfs and (more or (confirm and not found and not by_version)):
             searched = await self._search(bucket, key)
-            found, more = searched[:limit], len(searched) > limit
+            found = searched[:limit]
+            more = len(searched) > limit
         if found or not confirm:
             return found, more
         unlisted = await self._look_up(bucket, key)
@@ -197,7 +198,8 @@ class Store:
 
     async def _search(self, bucket: str, key: str) -> list[ObjectVersion]:
         """Read past all that SeaweedFS may list before the key."""
-        by_version, found = self._fence == "version", []
+        by_version = self._fence == "version"
+        found = []
         operation = "list_object_versions" if by_version or await self._may_have_markers(bucket) else "list_objects_v2"
         listing = self._pages(operation, bucket, {"prefix": key, "delimiter": "/", "max-keys": str(PAGE_MAX)})
         async with aclosing(listing) as pages:
@@ -220,7 +222,8 @@ class Store:
     async def _head(self, bucket: str, key: str) -> ObjectVersion | None:
         await self.wait_for_turn()
         answer = await self._connection.request("head_object", bucket, key)
-        headers, is_there = answer.headers, answer.status == HTTPStatus.OK
+        headers = answer.headers
+        is_there = answer.status == HTTPStatus.OK
         if not is_there and answer.status != HTTPStatus.NOT_FOUND:
             raise refusal("head_object", answer.fields, answer.status, headers)
         version_id = {

@@ -217,7 +217,8 @@ class Connections:
     def __init__(self, handler: str, options: SqlOptions) -> None:
         self._handler = handler
         self._password_file = options.password_file
-        address, statement_ms = Address(options.dsn), parse_duration_ms(options.statement_timeout)
+        address = Address(options.dsn)
+        statement_ms = parse_duration_ms(options.statement_timeout)
         self._secrets: tuple[str, ...] = tuple(filter(None, [address.password]))
         pooled = PoolSettings(
             address=address,
@@ -262,7 +263,8 @@ class Connections:
         if not (self._is_identified and self._transactions):
             async with self.transaction({}, readonly=True) as transaction:
                 found = await transaction.read_database_id()
-            self.database_id, self._is_identified = found, True
+            self.database_id = found
+            self._is_identified = True
         return self.database_id
 
     @asynccontextmanager

@@ -113,7 +113,8 @@ class SqlHandler(Handler):
 
     @override
     async def stop(self) -> None:
-        connections, self._connections = self._connections, None
+        connections = self._connections
+        self._connections = None
         if connections is not None:
             await connections.close()
 

@@ -294,7 +294,8 @@ class Catalogue:
     def __init__(self, handler: str, options: SqlOptions) -> None:
         """Raises `HandlerSettingsError`."""
         if not 1 <= len(options.statements) <= STATEMENTS_MAX:
-            problem, remedy = f"there are {len(options.statements)}", f"register 1 to {STATEMENTS_MAX}"
+            problem = f"there are {len(options.statements)}"
+            remedy = f"register 1 to {STATEMENTS_MAX}"
             raise HandlerSettingsError(handler, "statements", problem, remedy)
         database = options.database or handler
         check_plain_name(handler, "database", database)
@@ -452,7 +453,8 @@ def _database_store(address: Address, prefix: str) -> Store:
     """Account and TLS may change. The server's settings may not, since `search_path` and `role` are among them."""
     hosts = set()
     for host in address.hosts:
-        name, port = host.name or "", host.port or _PORT
+        name = host.name or ""
+        port = host.port or _PORT
         hosts.add(f"{name.rstrip('/')}:{port}" if name.startswith("/") else place_of(name, port))
     given = address.at_start | address.settings
     schemas = [quoted or plain.lower() for quoted, plain in _SCHEMA.findall(given.pop("search_path", ""))]

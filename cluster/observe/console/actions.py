@@ -111,11 +111,13 @@ async def pause(visit: Visit) -> Plan:
 async def resume(visit: Visit, *, release_brake: bool = False) -> Plan:
     (where, fields), namespaces = _scope(visit), await visit.namespaces()
     status = (await visit.call("ClusterService.GetStatus")).status
-    brake, why = status.cleanup.fleet_brake, status.cleanup.pause_reason
+    brake = status.cleanup.fleet_brake
+    why = status.cleanup.pause_reason
     paused = visit.get("ns") in status.cleanup.paused_namespaces if visit.get("ns") else status.cleanup.paused
     if visit.get("ns"):
         ((_, namespace),) = namespaces.rows
-        brake, why = namespace.brake_state, namespace.pause.reason
+        brake = namespace.brake_state
+        why = namespace.pause.reason
     if not (brake.engaged if release_brake else paused):
         raise of_refusal(
             Refused(Reason.NOT_PAUSED, f"{where} is not {'braked' if release_brake else 'paused'} any more")
@@ -154,7 +156,8 @@ def _is_spared(cleanup: Any) -> bool:
 
 
 async def close_breaker(visit: Visit) -> Plan:
-    handler, status = visit.get("handler"), (await visit.call("ClusterService.GetStatus")).status.cleanup
+    handler = visit.get("handler")
+    status = (await visit.call("ClusterService.GetStatus")).status.cleanup
     breaker = next((each for each in status.breakers if each.handler == handler), None)
     if breaker is None:
         raise of_refusal(Refused(Reason.NOT_PAUSED, f"the breaker of handler {handler!r} is not open"))
@@ -183,7 +186,8 @@ async def settle(verdict: int, detail: str, visit: Visit) -> Plan:
 
     async def run() -> Result:
         fields = {"verdict": verdict, "reason": visit.get("reason"), "actor": visit.who.grant.name or "console"}
-        settled, failures = 0, []
+        settled = 0
+        failures = []
         for namespace, batch in items.items():
             fields |= {"namespace": namespace, "request_id": f"{visit.get('request_id')}-{namespace}"}
             try:
@@ -271,7 +275,8 @@ async def end_leases(visit: Visit) -> Plan:
     (holder,) = found.holders
 
     async def run() -> Result:
-        released, left = 0, ""
+        released = 0
+        left = ""
         for _ in range(RELEASE_CALLS_MAX):
             try:
                 answer = await visit.call(
@@ -319,7 +324,8 @@ async def close_silent(visit: Visit) -> Plan:
 
 
 async def transfer(visit: Visit) -> Plan:
-    member, header = visit.get("member"), visit.who.header
+    member = visit.get("member")
+    header = visit.who.header
     effect = f"{header.leader_id} hands over to {member or 'another node'}. Calls wait for a moment; no lease is lost."
     run = _one_call(visit, "Leadership is handed over", "ClusterService.TransferLeadership", member_id=member)
     return Plan("Hand leadership over", (effect,), run, "/cluster", f"{header.leader_id} leads in term {header.term}")

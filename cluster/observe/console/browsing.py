@@ -23,7 +23,9 @@ NAMESPACES_ASKED_MAX = 50
 
 async def resources(visit: Visit) -> Context:
     """Tracked resources by namespace and state. A search that finds only its exact name leads to that page."""
-    text, state, namespaces = visit.get("q"), visit.get("state"), await visit.namespaces()
+    text = visit.get("q")
+    state = visit.get("state")
+    namespaces = await visit.namespaces()
     if state and state not in STATES:
         raise invalid("state", f"must be one of {', '.join(STATES)}")
     if visit.get("later"):  # earlier versions linked to further deletions in this way
@@ -69,7 +71,8 @@ def _counts(namespaces: ListPart, state: str) -> dict[str, int]:
 
 async def _named(visit: Visit, namespaces: ListPart, text: str) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
     """The resources with exactly this name, cleaned ones included, and the stories of such keeps."""
-    exact, kept = [], []
+    exact = []
+    kept = []
     for name, each in namespaces.rows[:NAMESPACES_ASKED_MAX]:
         if not visit.may("read", name, text):
             continue

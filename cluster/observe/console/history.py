@@ -107,7 +107,8 @@ async def history(visit: Visit) -> Context:
 
 def _period(visit: Visit) -> tuple[int, int]:
     """Its ends include whole seconds, as pages show them. A day without a time ends it with that day. 0: no bound."""
-    now, read = dt.datetime.now(dt.UTC), {}
+    now = dt.datetime.now(dt.UTC)
+    read = {}
     for name in "since", "until":
         typed = visit.get(name).strip()
         try:
@@ -117,7 +118,8 @@ def _period(visit: Visit) -> tuple[int, int]:
     since_ms = max(1_000, read["since"].first_ms // 1_000 * 1_000) if read["since"] else 0
     until_ms = read["until"].last_ms // 1_000 * 1_000 + 999 if read["until"] else 0
     if 0 < until_ms < since_ms:
-        since, until = moment(since_ms), moment(until_ms)
+        since = moment(since_ms)
+        until = moment(until_ms)
         raise invalid("since", f"{since} is later than Until, {until}; swap them, or add the dates")
     return since_ms, until_ms
 

@@ -65,7 +65,8 @@ NOTICES = {
     ),
 }
 """By `CleanupNotice.kind`: its title; and what it means for the data, and what to do."""
-OF_BRAKES, OF_HANDLERS = ended_by(EndedBy.BRAKE), ended_by(EndedBy.HANDLER)
+OF_BRAKES = ended_by(EndedBy.BRAKE)
+OF_HANDLERS = ended_by(EndedBy.HANDLER)
 ALSO_WARNINGS = (Wait.UNKNOWN_HANDLER, Wait.HANDLER_DISABLED)
 ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
 ACTIONS |= dict.fromkeys(OF_BRAKES, ("release-brake", "Release the brake"))
@@ -227,7 +228,8 @@ async def now(visit: Visit) -> Context:
     refusals = [(node.id, each) for node in status.nodes for each in node.access.refusals]
     since_ms = 0 if visit.may("read") else time.time_ns() // 1_000_000 - LATELY_MS
     roots = sorted(merged(_spaces(status)), key=lambda each: each[1].free_bytes)
-    found, late = [*problems(status), *_early_purges(roots)], overdue(status.cleanup)
+    found = [*problems(status), *_early_purges(roots)]
+    late = overdue(status.cleanup)
     ranked: list[Problem | Overdue] = [*found, *late]
     return {
         "status": status,
@@ -262,7 +264,8 @@ def _early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
 
 
 async def cleanups(visit: Visit) -> Context:
-    view, namespaces = FORMER_VIEWS.get(visit.get("view"), visit.get("view")), await visit.namespaces()
+    view = FORMER_VIEWS.get(visit.get("view"), visit.get("view"))
+    namespaces = await visit.namespaces()
     if view and view not in SECTIONS:
         raise invalid("view", f"must be one of {', '.join(SECTIONS)}")
     limit, after = (ROWS_MAX, visit.get("after")) if view else (GLANCE_ROWS_MAX, "")
@@ -295,8 +298,10 @@ def _ends_within(cleanup: Any, within_ms: int) -> bool:
 
 async def handlers(visit: Visit) -> Context:
     """All handlers with a few of their workers, or the one that `name` chooses with more."""
-    status, name = (await visit.call("ClusterService.GetStatus")).status, visit.get("name")
-    listed, why_not = None, "there is none now"
+    status = (await visit.call("ClusterService.GetStatus")).status
+    name = visit.get("name")
+    listed = None
+    why_not = "there is none now"
     if status.leader_id:
         listed, why_not = await _ask(visit, "CleanupService.ListHandlers")
     return {
@@ -323,7 +328,8 @@ def _state_of(handler: Any) -> tuple[str, str]:
 
 async def resource(visit: Visit) -> Context:
     story = await _story(visit)
-    it, contains_kept = story.resource, any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
+    it = story.resource
+    contains_kept = any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = word(resource_pb2.ResourceState.Name(it.state)) if it.state else ""
     has_work = bool(it.target) and not (it.kept_by or contains_kept)
     actions = allowed_actions(
@@ -339,7 +345,8 @@ async def resource(visit: Visit) -> Context:
 
 async def _story(visit: Visit) -> Any:
     """What the cluster knows of a name. A name that it has forgotten leads to the history, if that may have it."""
-    namespace, name = visit.get("ns"), visit.get("name")
+    namespace = visit.get("ns")
+    name = visit.get("name")
     try:
         return await visit.call("ResourceService.Explain", namespace=namespace, resource=name)
     except CallError as error:
@@ -364,7 +371,9 @@ async def _endings(visit: Visit, story: Any) -> list[Any]:
 
 async def holders(visit: Visit) -> Context:
     namespaces = await visit.namespaces()
-    counts, after, name = sizes(namespaces, "holders"), visit.get("after"), visit.get("holder")
+    counts = sizes(namespaces, "holders")
+    after = visit.get("after")
+    name = visit.get("holder")
     found = await visit.gather("LeaseService.ListHolders", counts, HOLDERS_COMPARED_MAX, after, holder=name)
     found.rows.sort(key=lambda row: (not row[1].is_silent, -row[1].leases, row[1].name))
     leases = None
@@ -401,7 +410,8 @@ def _expiry_level(expiry: Any) -> str:
 async def cluster(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status
     members = (await visit.call("ClusterService.ListMembers")).members
-    copies, why_not = None, "only operators of the whole cluster may list them"
+    copies = None
+    why_not = "only operators of the whole cluster may list them"
     if visit.may("operate"):
         copies, why_not = await _ask(visit, "ClusterService.ListSnapshots", page_size=GLANCE_ROWS_MAX)
     expiries = sorted(

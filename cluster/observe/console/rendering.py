@@ -31,7 +31,8 @@ INVISIBLE = re.compile(
     r"[\x00-\x1f\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
     r"\U000e0000-\U000e007f]"
 )
-CURVE_WIDTH, CURVE_HEIGHT = 60, 20
+CURVE_WIDTH = 60
+CURVE_HEIGHT = 20
 
 
 @cache
@@ -87,7 +88,8 @@ def _html(text: str) -> str:
 
 def _sentence_html(text: str) -> str:
     """A sentence of the API for a page: commands are set as code, and `60000 ms` becomes `1m`."""
-    shown, end = "", 0
+    shown = ""
+    end = 0
     for found in re.finditer(wording.CODE_OR_DURATION, text):
         if found["code"]:
             part = f"<code>{_html(found['code'])}</code>"
@@ -128,7 +130,8 @@ def _outcome(number: event_pb2.CleanupOutcome.ValueType) -> str:
 
 def _beside(target: str, name: str) -> str:
     """What a target adds to its resource's name. A temporary thing is named by its path, or by the last part of it."""
-    plain, name = searchable(target).removesuffix("/"), name.removesuffix("/")
+    plain = searchable(target).removesuffix("/")
+    name = name.removesuffix("/")
     if name in (plain, plain.partition(":")[2]):
         return ""
     folder, _, last = plain.rpartition("/")
@@ -168,5 +171,6 @@ def moment(wall_ms: int) -> str:
 def _curve(values: Sequence[int]) -> str:
     """The points of an SVG line: the newest at the right edge, zero at the bottom."""
     values = values if len(values) > 1 else [*values, *values]
-    top, step = max(*values, 1), CURVE_WIDTH / (len(values) - 1)
+    top = max(*values, 1)
+    step = CURVE_WIDTH / (len(values) - 1)
     return " ".join(f"{x * step:.1f},{CURVE_HEIGHT * (1 - value / top):.1f}" for x, value in enumerate(values))

@@ -129,7 +129,8 @@ class Console:
                     return self._login_form(request, visit, 401)
                 code, title = FAILURES.get(error.answer.code, (409, "That was refused"))
                 if error.answer.reason == "OUTCOME_UNKNOWN":
-                    code, title = 503, "The outcome is unknown: look before you repeat it"
+                    code = 503
+                    title = "The outcome is unknown: look before you repeat it"
                 return self._render(request, visit, "message", code, title=title, lines=[error.message])
 
         return serve
@@ -164,14 +165,19 @@ class Console:
         if why := _read_only(request, visit):
             return self._render(request, visit, "message", 403, title="This console is read-only for you", lines=[why])
         visit.consistency = header_pb2.READ_CONSISTENCY_LINEARIZABLE
-        name, reason = request.match_info["action"], visit.get("reason")
+        name = request.match_info["action"]
+        reason = visit.get("reason")
         plan = await ACTIONS[name](visit)
         if request.method != "POST" or not visit.get("request_id"):
-            code, problem, reason = 200, "", ""
+            code = 200
+            problem = ""
+            reason = ""
         elif visit.get("seen").split() != plan.seen.split():  # browsers rewrite line ends
-            code, problem = 409, "This changed while you were looking, so nothing was done. Check it again."
+            code = 409
+            problem = "This changed while you were looking, so nothing was done. Check it again."
         elif (plan.needs_reason and not reason.strip()) or len(reason.encode()) > REASON_BYTES_MAX:
-            code, problem = 400, f"Give a reason, of at most {REASON_BYTES_MAX:,} bytes."
+            code = 400
+            problem = f"Give a reason, of at most {REASON_BYTES_MAX:,} bytes."
         else:
             result = await plan.run()
             about = {key: visit.get(key) for key in LOGGED_FIELDS if visit.get(key)}
@@ -215,7 +221,8 @@ class Console:
         visit.token = visit.get("token").strip()
         if not (await visit.call("AccessService.WhoAmI")).grant.name:
             return self._login_form(request, visit, 401)
-        now_s, key = time.monotonic(), secrets.token_urlsafe(32)
+        now_s = time.monotonic()
+        key = secrets.token_urlsafe(32)
         self._logins = {key: each for key, each in self._logins.items() if each.ends_s > now_s}
         self._logins[key] = Login(visit.token, now_s + LOGIN_S_MAX)
         for oldest in [key for key, each in self._logins.items() if each.token == visit.token][:-LOGINS_PER_TOKEN_MAX]:

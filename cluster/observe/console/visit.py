@@ -178,7 +178,9 @@ class Visit:
         first, _, token = after.partition(":")
         rows: list[tuple[str, Any]] = []
         page: Any = None
-        looked_at, searched, until_s = 0, 0, time.monotonic() + for_s
+        looked_at = 0
+        searched = 0
+        until_s = time.monotonic() + for_s
         for name in (name for name, size in sizes.items() if size and name >= first):
             token = token if name == first else ""
             while True:

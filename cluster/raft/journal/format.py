@@ -212,15 +212,18 @@ class Tip:
                         f"entry {index} of term {term} follows entry {self.next_index - 1} of term "
                         f"{self.previous_term}, in term {self.metadata.term}"
                     )
-                self.next_index, self.previous_term = index + 1, term
+                self.next_index = index + 1
+                self.previous_term = term
             case RecordKind.METADATA:
                 self.metadata = self._check_metadata(index, term, payload)
             case RecordKind.TRUNCATE:
                 if index > self.next_index or term > self.previous_term:
                     raise InvalidRecord(f"a cut at entry {index} of a log that ends with entry {self.next_index - 1}")
-                self.next_index, self.previous_term = index, term
+                self.next_index = index
+                self.previous_term = term
             case RecordKind.RESET:
-                self.next_index, self.previous_term = index, term
+                self.next_index = index
+                self.previous_term = term
             case RecordKind.SEAL:
                 pass
             case _:

@@ -93,9 +93,13 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
     Memory is bounded by the window and one record, whatever lengths the file claims.
     """
     window = _Window(file)
-    offset, chain, groups, last_group = HEADER_BYTES, seed, 0, HEADER_BYTES
+    offset = HEADER_BYTES
+    chain = seed
+    groups = 0
+    last_group = HEADER_BYTES
     end = file.size() if until is None else until
-    head_bytes, unpack = RECORD_HEAD.size, RECORD_HEAD.unpack_from
+    head_bytes = RECORD_HEAD.size
+    unpack = RECORD_HEAD.unpack_from
     while offset < end:
         at = window.at(offset, MARK_BYTES)
         data = window.data
@@ -109,7 +113,8 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
             if behind > limit or crc32(view[at + 4 : behind], chain) != found or not kind or not groups:
                 break
             on_record(kind, index, term, data[at + head_bytes : behind])
-            chain, at = found, behind
+            chain = found
+            at = behind
         offset += at - began
         if offset >= end:
             break
@@ -118,7 +123,9 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
         mark = decode_mark(data, at, offset=offset, seed=seed)
         if mark is not None and mark.chain_before == chain and mark.number == groups:
             last_group = offset
-            offset, chain, groups = offset + MARK_BYTES, mark.chain, groups + 1
+            offset = offset + MARK_BYTES
+            chain = mark.chain
+            groups = groups + 1
         elif not window.widen(offset):
             break
     return SegmentEnd(offset, chain, groups, last_group)
@@ -126,7 +133,8 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
 
 def scan_remainder(file: DiskFile, end: SegmentEnd, seed: int) -> Remainder:
     """Search the rest of the file for data and for marks."""
-    is_empty, later_mark = True, None
+    is_empty = True
+    later_mark = None
     offset = end.offset
     size = file.size()
     zeros = bytes(WINDOW_BYTES + MARK_BYTES)
@@ -173,7 +181,8 @@ class _Window:
         return True
 
     def _read(self, offset: int, length: int) -> None:
-        self._begin, self._asked = offset, length
+        self._begin = offset
+        self._asked = length
         self.data = self._file.read(length, offset)
 
 

@@ -39,7 +39,8 @@ from garbagetruck.cluster.raft.journal.format import (
     encode_header,
 )
 
-SUFFIX, UNFINISHED = ".seg", ".tmp"
+SUFFIX = ".seg"
+UNFINISHED = ".tmp"
 NONCE_BYTES = 16
 
 

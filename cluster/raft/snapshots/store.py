@@ -31,7 +31,9 @@ from garbagetruck.cluster.raft.snapshots.format import (
     read_chunks,
 )
 
-SUFFIX, UNFINISHED, SET_ASIDE = ".snap", ".tmp", ".damaged"
+SUFFIX = ".snap"
+UNFINISHED = ".tmp"
+SET_ASIDE = ".damaged"
 RECEIVED = "received-"
 
 _NAME = re.compile(r"\d{20}" + re.escape(SUFFIX))
@@ -161,7 +163,8 @@ class SnapshotStore:
         with disk_errors("finishing", unfinished):
             self._disk.rename(unfinished, self._folder / name_of(header))
             self._disk.sync_folder(self._folder)
-            self.newest, self._previous = header, former
+            self.newest = header
+            self._previous = former
             kept = {name_of(each) for each in (header, former) if each is not None}
             for name in self._disk.names(self._folder):
                 if name.endswith((SUFFIX, SET_ASIDE)) and name not in kept:

@@ -90,7 +90,8 @@ class SnapshotSchedule:
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
         """Keep the log from `index` on, until the journal exceeds `journal_bytes_max` on disk."""
-        self._uncopied_from, self._journal_bytes_max = index, journal_bytes_max
+        self._uncopied_from = index
+        self._journal_bytes_max = journal_bytes_max
 
     def turn(self, applied_index: int) -> None:
         """To be called in every turn."""
@@ -99,8 +100,10 @@ class SnapshotSchedule:
             self._answer(self._waiting)
         if self._under_way or not self._voters.is_certain or not self._is_due(applied_index):
             return
-        self._under_way, self._wanted = True, False
-        self._asked, self._waiting = self._waiting, []
+        self._under_way = True
+        self._wanted = False
+        self._asked = self._waiting
+        self._waiting = []
         self._begin()
 
     def _is_newest(self, applied_index: int) -> bool:
@@ -126,7 +129,8 @@ class SnapshotSchedule:
         self._compaction.forget_before(index)
 
     def _is_due(self, applied_index: int) -> bool:
-        settings, newest = self._settings, self._store.newest
+        settings = self._settings
+        newest = self._store.newest
         entries = applied_index - (newest.index if newest is not None else 0)
         grown_bytes = self._journal.payload_bytes - self._bytes_before
         growth = max(entries / settings.snapshot_entries, grown_bytes / settings.snapshot_log_bytes)
@@ -141,7 +145,8 @@ class SnapshotSchedule:
 
     def describe(self, index: int) -> SnapshotHeader | None:
         """The header for a snapshot at `index`; None if there can be none, as after installing a newer one."""
-        term, previous_term = self._journal.term_at(index), self._journal.term_at(index - 1)
+        term = self._journal.term_at(index)
+        previous_term = self._journal.term_at(index - 1)
         newest = self._store.newest
         if term is None or previous_term is None or (newest is not None and index <= newest.index):
             return None  # the caller goes on to call `dropped`

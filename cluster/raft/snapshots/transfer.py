@@ -127,7 +127,8 @@ class Receiver:
             return file
 
         def written(file: DiskFile) -> None:
-            incoming.file, incoming.writing = file, False
+            incoming.file = file
+            incoming.writing = False
             incoming.received += len(chunk.content)
             if incoming.complete:
                 self._finish(incoming, file)
@@ -256,7 +257,8 @@ class Sender:
         sending = self._sendings.get(peer_id)
         if sending is None or sending.header is None or sending.header.snapshot_id != message.snapshot_id:
             return
-        offset, now_ns = message.offset, self._monotonic_ns()
+        offset = message.offset
+        now_ns = self._monotonic_ns()
         length = min(CHUNK_BYTES, sending.size_bytes - offset)
         on_its_way = sending.sent is not None and sending.sent[0] == offset and now_ns - sending.sent[1] < RESEND_NS
         if length <= 0 or on_its_way:
@@ -369,7 +371,8 @@ class SnapshotTransfer(SnapshotListener):
                 self._on_follower_message(peer_id, message)
 
     def _on_leader_message(self, peer_id: str, message: wire.SnapshotOffer | wire.SnapshotChunk) -> None:
-        consensus, transport = self._consensus, self._transport
+        consensus = self._consensus
+        transport = self._transport
         if message.term < consensus.term:
             transport.say(peer_id, wire.TermNotice(consensus.term))
             return
@@ -407,7 +410,8 @@ class SnapshotTransfer(SnapshotListener):
 
     def _install(self) -> None:
         """Install the received snapshot, as soon as there is a leader to acknowledge it to."""
-        restored, consensus = self._ready, self._consensus
+        restored = self._ready
+        consensus = self._consensus
         if restored is None:
             return
         header = restored.header

@@ -183,7 +183,8 @@ class Forwarder:
         self, leader_id: str, operations: tuple[ForwardedOperation, ...], *, timeout_s: float
     ) -> tuple[Outcome, ...]:
         """Have the leader commit the operations, in several messages if need be. Raises `NoLeader` if none was sent."""
-        bounds, deadline_s = self._bounds, asyncio.get_running_loop().time() + timeout_s
+        bounds = self._bounds
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
         encoded = encode_operations(operations)
         pieces = [(operations, encoded)]
         if len(operations) > bounds.operations_max or len(encoded) > bounds.bytes_max:
@@ -241,7 +242,8 @@ class Forwarder:
         await self._senders.stop()
 
     async def _call(self, leader_id: str, call: _Call) -> Any:
-        outbox, most = self._outboxes[leader_id], self._bounds.outstanding_max
+        outbox = self._outboxes[leader_id]
+        most = self._bounds.outstanding_max
         if call.kind not in (ForwardKind.RENEWALS, ForwardKind.RELEASES):
             most -= most // RENEWALS_SHARE
         if max(len(outbox.calls), outbox.unanswered) >= most:

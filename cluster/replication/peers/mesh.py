@@ -161,7 +161,10 @@ class PeerMesh(ConnectionListener):
         checked: Callable[[NodeStatus, Iterable[str], float], Awaitable[NodeStatus]],
     ) -> None:
         """Set the sources of this node's responses. Call it before `start`."""
-        self._handle, self._status, self._places, self._checked = handle, status, places, checked
+        self._handle = handle
+        self._status = status
+        self._places = places
+        self._checked = checked
 
     @property
     def connected(self) -> frozenset[str]:
@@ -216,7 +219,8 @@ class PeerMesh(ConnectionListener):
         connection = self._connections.get(node_id)
         if connection is None:
             raise PeerUnreachable(f"there is no connection to {node_id} at present")
-        sent, request_id = self._sent[connection], next(self._request_ids)
+        sent = self._sent[connection]
+        request_id = next(self._request_ids)
         response = sent[request_id] = asyncio.get_running_loop().create_future()
         response.add_done_callback(lambda _: sent.pop(request_id))
         self._connections.send(connection, build(request_id))
