@@ -121,7 +121,8 @@ async function acquire(request, timeoutMs) {
     graceWarnings.add(graceWarning);
     warn(graceWarning);
   }
-  return { record: message.lease, deadline: { sent: firstSent, ms: message.lease.remainingMs } };
+  const deadline = { sent: firstSent, ms: message.lease.remainingMs };
+  return { record: message.lease, deadline, incarnation: message.header };
 }
 
 function warnAbout({ resource, similarResource, kept, containsKept }, { cleanup, cleanups }) {

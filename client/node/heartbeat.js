@@ -45,8 +45,9 @@ class Heartbeat {
   #announcedId;
   #leaked;
   /**
-   * By key: `{ key, record, request, isBlock, releases, keeping, leaving, unused }`. `releases` are those in flight.
+   * By key: `{ key, record, request, isBlock, releases, keeping, leaving, unused }`. `releases` are those under way.
    * `leaving`: a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
+   * `incarnation`: the header of the last answer that knew the lease. `sending`: its Release calls in flight.
    */
   #leases = new Map();
   /** The latest releases, by lease id: whether each kept its resource. */
@@ -97,10 +98,11 @@ class Heartbeat {
     if (this.#isLost || this.#isClosing) throw sessionIsOver();
     if (!this.#isBackground) outage().admit(request.timeoutMs);
     this.#ticket = request.ticket || this.#ticket;
-    const record = await this.#change(() => this.#acquire(request, request.timeoutMs), request.timeoutMs);
+    const acquiring = () => this.#acquire(request, request.timeoutMs);
+    const { record, incarnation } = await this.#change(acquiring, request.timeoutMs);
     if (request.unkeep) forgetKeep(record.resource);
     if (record.endReason) return { record };
-    this.#leases.set(key, { key, record, request, isBlock, releases: new Set() });
+    this.#leases.set(key, { key, record, incarnation, request, isBlock, releases: new Set(), sending: 0 });
     this.#mayLackLeases ||= record.sessionId !== this.#record.id; // the answer is older than this session
     if (this.#resume && (this.#mayLackLeases || !this.#remainingMs)) await this.#renew().catch(() => {});
     if (!this.#leases.has(key)) throw new GarbageTruckError("lost", "the lease ended before the answer arrived");
@@ -217,8 +219,8 @@ class Heartbeat {
   // -- Calls that change the number of leases -------------------------------------------------------------------------
 
   /** If the call meets a restored cluster or an expired session, register everything anew and repeat it. */
-  async #change(change, timeoutMs) {
-    const [incarnation, until] = [this.#incarnation, performance.now() + withinMs(timeoutMs)];
+  async #change(change, timeoutMs, incarnation = this.#incarnation) {
+    const until = performance.now() + withinMs(timeoutMs);
     // A renewal gives up sooner than this call, and may have begun before it.
     const isFinal = ({ kind }) => !["outcome-unknown", "unavailable"].includes(kind) || performance.now() > until;
     this.#changesBegun++;
@@ -256,7 +258,7 @@ class Heartbeat {
     const leaked = this.#leaked;
     const [requestId, uniqueRequestId] = [request.requestId || randomUUID(), !request.requestId];
     try {
-      return (await acquire({ ...request, sessionId: this.#record.id, requestId, uniqueRequestId }, timeoutMs)).record;
+      return await acquire({ ...request, sessionId: this.#record.id, requestId, uniqueRequestId }, timeoutMs);
     } catch (error) {
       if (mayHaveApplied(error) && uniqueRequestId) leaked.addAcquire(requestId);
       this.#mayCountOthers ||= mayHaveApplied(error);
@@ -268,7 +270,7 @@ class Heartbeat {
   async #release(key, how) {
     const { keepResource } = how;
     const [lease, { incarnation }] = [this.#held(key), heard];
-    const releasing = this.#change(() => this.#sendRelease(this.#held(key), how), how.timeoutMs);
+    const releasing = this.#change(() => this.#sendRelease(this.#held(key), how), how.timeoutMs, lease.incarnation);
     lease.releases.add(releasing);
     try {
       await releasing;
@@ -289,12 +291,16 @@ class Heartbeat {
   async #sendRelease(lease, { keepResource, movedAway, keptAs, timeoutMs }) {
     const wasLeaving = lease.leaving;
     lease.leaving = true;
+    lease.sending++;
     try {
       await call("LeaseService.Release", { leaseId: lease.record.id, keepResource, movedAway, keptAs }, timeoutMs);
     } catch (error) {
       lease.leaving = wasLeaving || mayHaveApplied(error);
       this.#mayCountOthers ||= mayHaveApplied(error);
+      this.#mayLackLeases ||= follows(this.#incarnation, lease.incarnation); // the recovery has skipped this lease
       throw error;
+    } finally {
+      lease.sending--;
     }
   }
 
@@ -453,14 +459,20 @@ class Heartbeat {
     for (const some of chunks([...this.#leases.values()].filter((lease) => lease.isBlock || !this.#isLost))) {
       const leaseIds = some.map((lease) => lease.record.id);
       const { message } = await call("LeaseService.BatchRenew", { leaseIds }, until - performance.now());
+      const refused = new Set(message.errors.map(({ index }) => index));
+      for (const [index, lease] of some.entries()) {
+        if (!refused.has(index)) lease.incarnation = message.header;
+      }
       for (const { index, status } of message.errors) {
         const [lease, error] = [some[index], errorOf(status)];
         if (!isOver(error)) throw error;
         if (lease.record.id !== leaseIds[index]) continue;
         const isUnknown = error.reason === "LEASE_NOT_FOUND";
         const isOfEarlierSession = lease.record.sessionId !== this.#record.id;
-        if (isUnknown && follows(message.header, this.#incarnation)) {
-          if (!lease.leaving) missing.push(() => this.#acquireAnew(lease));
+        const isLostInRestore = isUnknown && follows(message.header, lease.incarnation);
+        if (isLostInRestore && lease.sending) continue; // the release may still succeed; if not, it asks for a recovery
+        if (isLostInRestore && (!lease.leaving || lease.keeping)) {
+          missing.push(() => this.#acquireAnew(lease));
         } else if (!lease.unused && (this.#isResumable(error) || (this.#resume && isUnknown && isOfEarlierSession))) {
           missing.push(() => this.#takeBack(lease));
         } else if (!lease.leaving || lease.unused) this.#lose(lease, error.message);
@@ -496,9 +508,9 @@ class Heartbeat {
   }
 
   async #replace(lease, request, why) {
-    let record;
+    let record, incarnation;
     try {
-      record = await this.#acquire(request, this.#timeoutMs);
+      ({ record, incarnation } = await this.#acquire(request, this.#timeoutMs));
     } catch (error) {
       if (error.kind !== "refused" || NOT_ABOUT_THE_LEASE.test(error.reason)) throw error;
       const { cleanup, cleanups, ...bare } = request;
@@ -514,7 +526,7 @@ class Heartbeat {
       this.#lose(lease, `${why}: the node that answered is too old to check that it is the same resource`);
     }
     if (!this.#leases.has(lease.key)) return this.#leaked.addLease(record.id);
-    Object.assign(lease, { record, leaving: false });
+    Object.assign(lease, { record, incarnation, leaving: false });
     tell({ key: lease.key, record });
   }
 }

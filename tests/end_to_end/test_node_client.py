@@ -511,6 +511,43 @@ async def test_i12_a_refused_grace_is_dropped_after_a_restore(script):
     assert "without its grace" in errors
 
 
+async def restore_and_await_recovery(cluster, node):
+    """Restore the cluster, and return once the client's heartbeats have registered its session again."""
+    cluster.restore()
+
+    def renewals():
+        return [each for each in node.requests("RenewSession") if each.session_id in cluster.sessions]
+
+    await eventually(lambda: len(renewals()) >= 2)
+
+
+@pytest.mark.parametrize("keep", [True, False], ids=["keep", "release"])
+@pytest.mark.parametrize("resume", [True, False], ids=["resumes", "plain"])
+async def test_i9_release_in_flight_survives_a_restore(script, resume, keep):
+    body = """
+        const truck = await connect(given.address);
+        const session = await truck.session({ ttlMs: 3000, resume: given.resume });
+        const lease = await session.acquire("held", { cleanup: { handler: "file", path: "held" } });
+        await lease.release({ keepResource: given.keep, timeoutMs: 30000 });
+        await truck.close();
+    """
+    cluster = Cluster(ttl_ms=3_000)
+    async with nodes(1) as (node,):
+        cluster.serve(node)
+        release = node.next_answer("Release")
+
+        async def late(request, context):
+            if cluster.incarnation == 1:
+                await restore_and_await_recovery(cluster, node)
+            return await release(request, context)
+
+        node.answer("Release", late)
+        await script(body, address=node.address, resume=resume, keep=keep)
+    assert [each.cleanup.handler for each in cluster.acquired] == ["file", "file"]
+    assert cluster.released == ["held"]
+    assert node.requests("Release")[-1].keep_resource == keep
+
+
 @pytest.mark.parametrize(("version", "remedy"), [("", "waits for the first start of n2"), ("0.1.0", "upgrade every")])
 async def test_low_feature_level_names_its_cause(script, version, remedy):
     members = [
