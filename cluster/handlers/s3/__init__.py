@@ -1,4 +1,4 @@
-"""The `s3` handler: removes objects, everything below a prefix, and unfinished uploads, from a store that speaks S3."""
+"""The `s3` handler, which deletes objects, whole prefixes and unfinished multipart uploads in S3-compatible stores."""
 
 from collections.abc import Mapping
 
@@ -8,7 +8,10 @@ from garbagetruck.cluster.handlers.s3.options import read_s3_options
 
 
 def s3_handler(options: Mapping[str, object], name: str) -> Handler:
-    """The factory, which imports aiohttp only for a node that needs it. Raises `HandlerSettingsError`."""
+    """Create an `s3` handler from its options. Raise `HandlerSettingsError` if they are invalid.
+
+    The handler's module is imported here, so that only a node that needs aiohttp imports it.
+    """
     require_extra(name, "botocore", "s3")
     from garbagetruck.cluster.handlers.s3.handler import S3Handler
 

@@ -1,11 +1,14 @@
-"""Deletes objects in batches (`DeleteObjects`). Attempts that delete in the same turn of the loop share one.
+"""Deletes S3 objects in batches, with `DeleteObjects`.
+
+Cleanup attempts that delete in the same iteration of the event loop share a batch.
 
 Invariants:
 
-- A bucket gets no batch until a probe has shown that it heeds the fence there (I5).
-- A batch names no key that a store could read as another key.
+- No batch is sent to a bucket until a probe has shown that the bucket enforces the fence in batches (I5). The fence is
+  the condition, such as a version id or an ETag, that keeps a deletion from removing a newer object.
+- A batch contains no key that a store could mistake for another key.
 - An attempt's objects are sent only if that attempt may still proceed (I8).
-- A bucket whose batch or probe has failed gets none for `PAUSE_S`, and is then probed again.
+- After a batch or a probe has failed, the bucket gets no batch for `PAUSE_S`, and is then probed again.
 
 Must not know: botocore, claims. Runs on one event loop.
 """
@@ -25,24 +28,37 @@ from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store, UnlistedError
 
 OBJECTS_MAX = 125
-"""In one batch. Stores take 1,000, but may delete them one after another, so several small batches are faster."""
-FURTHER_BATCHES_MAX = 8
-"""Under way at once, over all attempts, besides one of each. More would only queue in the store, and time out."""
+"""The maximum number of objects in one `DeleteObjects` request.
+
+Stores accept 1,000, but may delete them sequentially, so several small batches are faster.
+"""
+EXTRA_BATCHES_MAX = 8
+"""The maximum number of extra batches in flight across all attempts, beyond the one that each attempt may always send.
+
+More batches would only queue up in the store and time out.
+"""
 PAUSE_S = 60.0
+"""How long a bucket gets only single requests after a batch, a probe or a shared listing has failed."""
 
 _AMBIGUOUS = re.compile(r"(?:^|/)\.{0,2}(?:/|$)|^ | $|[%+\\]")
-"""What a store may normalize, trim or decode. MinIO never answers a batch in which two keys have one normal form."""
+"""Matches keys that a store might normalize, trim or URL-decode, and that must therefore stay out of batches.
+
+MinIO never responds to a batch in which two keys normalize to the same key.
+"""
 
 
 def fits_batch(found: ObjectVersion) -> bool:
-    """Whether a batch names this object unmistakably. XML forbids most control characters, and changes the others."""
-    is_named = bool(found.version_id or found.etag)  # an empty condition would be none
-    return is_named and found.key.isprintable() and not _AMBIGUOUS.search(found.key)
+    """Return True if a `DeleteObjects` request can identify this object unambiguously.
+
+    The key must be printable, because XML forbids most control characters and alters the others.
+    """
+    has_condition = bool(found.version_id or found.etag)  # with neither, the deletion would be unconditional
+    return has_condition and found.key.isprintable() and not _AMBIGUOUS.search(found.key)
 
 
 @dataclass(slots=True)
 class _Part:
-    """What one attempt adds to a batch."""
+    """The objects that one cleanup attempt adds to a shared batch, and their outcomes."""
 
     objects: Sequence[ObjectVersion]
     may_proceed: Callable[[], bool]
@@ -51,69 +67,79 @@ class _Part:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def fail(self, error: StoreError) -> None:
+        """Record `error` as the outcome of every object in this part."""
         self.outcomes = dict.fromkeys(self.objects, error)
 
 
 @dataclass(slots=True)
 class _Bucket:
+    """The batching state of one bucket."""
+
     is_fenced: bool = False
+    """True if a probe has shown that the bucket enforces deletion conditions in batches."""
     probe_at_s: float = 0.0
     probing: asyncio.Lock = field(default_factory=asyncio.Lock)
     gathered: list[_Part] = field(default_factory=list)
-    """The parts of a batch that can still be joined."""
+    """The parts of the batch that is being collected. Other attempts can still join it."""
 
     def pause(self, duration_s: float) -> None:
-        self.is_fenced, self.probe_at_s = False, time.monotonic() + duration_s
+        """Stop sending batches to this bucket, and probe it again after `duration_s`."""
+        self.is_fenced = False
+        self.probe_at_s = time.monotonic() + duration_s
 
 
 class Batches:
-    """The batches of one store."""
+    """Combines the deletions of concurrent cleanup attempts into `DeleteObjects` requests to one store."""
 
     def __init__(self, store: Store, probes: Probes) -> None:
         self._store = store
         self._probes = probes
         self._buckets: defaultdict[str, _Bucket] = defaultdict(_Bucket)
-        self._further_free = FURTHER_BATCHES_MAX
+        self._free_extra_slots = EXTRA_BATCHES_MAX
 
     @contextmanager
-    def room(self, wanted: int) -> Iterator[int]:
-        """Reserve room for an attempt's batches, without waiting. Give how many it may send at once: at least one."""
-        further = min(max(wanted - 1, 0), self._further_free)
-        self._further_free -= further
+    def reserve_slots(self, wanted: int) -> Iterator[int]:
+        """Reserve slots for up to `wanted` concurrent batches of one attempt, and yield the number reserved.
+
+        This never waits. The attempt always gets at least one slot.
+        """
+        extra = min(max(wanted - 1, 0), self._free_extra_slots)
+        self._free_extra_slots -= extra
         try:
-            yield 1 + further
+            yield 1 + extra
         finally:
-            self._further_free += further
+            self._free_extra_slots += extra
 
     async def delete(
         self, place: Place, objects: Sequence[ObjectVersion], may_proceed: Callable[[], bool], timeout_s: float
     ) -> dict[ObjectVersion, bool | StoreError]:
-        """Delete up to `OBJECTS_MAX` objects that fit a batch.
+        """Delete up to `OBJECTS_MAX` objects in one batch. Each object must pass `fits_batch`.
 
-        Return for each: True if it was deleted, False if it was gone, or an error. Return nothing if they were not
-        sent, as for one object alone, or where the bucket takes no batch.
+        Return the outcome for each object: True if it was deleted, False if it was already gone, or an error. Return an
+        empty dict if the objects were not sent, for example because the batch has only one object or batching is
+        disabled for the bucket.
         """
         bucket = self._buckets[place.bucket]
         part = _Part(objects, may_proceed, timeout_s)
         if not bucket.is_fenced and time.monotonic() < bucket.probe_at_s:
             return {}
-        if bucket.gathered and _size(bucket.gathered) + len(objects) <= OBJECTS_MAX:
+        if bucket.gathered and _count_objects(bucket.gathered) + len(objects) <= OBJECTS_MAX:
             bucket.gathered.append(part)
             try:
                 await part.ended.wait()
             finally:
-                part.ended.set()  # a cancelled attempt's objects are not sent
+                part.ended.set()  # if this attempt was cancelled, this keeps its objects out of the batch
             return part.outcomes
-        parts = bucket.gathered = [part]  # the first attempt sends the batch
+        parts = bucket.gathered = [part]  # this attempt starts a new batch, and is responsible for sending it
         try:
             try:
                 await asyncio.sleep(0)
             finally:
                 if bucket.gathered is parts:
                     bucket.gathered = []
-            if _size(parts) > 1:
-                await self._probe(place, timeout_s)
-                await self._send(place.bucket, parts)
+            if _count_objects(parts) > 1:
+                await self._probe_if_due(place, timeout_s)
+                await self._send_batch(place.bucket, parts)
         except StoreError as error:
             for each in parts:
                 each.fail(error)
@@ -122,28 +148,35 @@ class Batches:
                 each.ended.set()
         return part.outcomes
 
-    async def _probe(self, place: Place, timeout_s: float) -> None:
-        """Test the bucket, if that is due. Raises `StoreError` only if the store puts it off."""
+    async def _probe_if_due(self, place: Place, timeout_s: float) -> None:
+        """Test whether the bucket enforces deletion conditions in batches, unless it was tested already or is paused.
+
+        Raise `StoreError` only if the store is throttling or unavailable. Any other failure pauses batching.
+        """
         bucket = self._buckets[place.bucket]
         try:
             async with asyncio.timeout(min(timeout_s, SHARED_WAIT_S)), bucket.probing:
                 if not bucket.is_fenced and time.monotonic() >= bucket.probe_at_s:
-                    bucket.is_fenced = await self._probes.fences_batches(place.bucket, place.parent)
+                    bucket.is_fenced = await self._probes.enforces_fence_in_batches(place.bucket, place.parent)
                     bucket.probe_at_s = math.inf
         except (StoreError, TimeoutError) as error:
             if isinstance(error, StoreError) and error.put_off:
-                raise replace(error, may_have_acted=False) from None  # it has named only its own key
+                # The failed request named only the probe's key, so it cannot have deleted the attempt's objects.
+                raise replace(error, may_have_acted=False) from None
             bucket.pause(PAUSE_S)
 
-    async def _send(self, name: str, gathered: Sequence[_Part]) -> None:
-        """Send the parts that may proceed, and give them their outcomes."""
+    async def _send_batch(self, name: str, gathered: Sequence[_Part]) -> None:
+        """Send one batch with the objects of all attempts that may still proceed, and record each object's outcome."""
         bucket = self._buckets[name]
         parts = [each for each in gathered if not each.ended.is_set() and each.may_proceed()]
         if not parts or not bucket.is_fenced:
             return
-        timeout_s = min(*(each.timeout_s for each in parts), SHARED_WAIT_S if len(gathered) > 1 else math.inf)
-        for part in parts:  # this stands after a timeout, and if the sending attempt is cancelled
-            part.fail(StoreError("delete_objects: no answer came"))
+        timeout_s = min(each.timeout_s for each in parts)
+        if len(gathered) > 1:
+            timeout_s = min(timeout_s, SHARED_WAIT_S)
+        # Record a failure in advance. It remains the outcome if the request times out or this task is cancelled.
+        for part in parts:
+            part.fail(StoreError("delete_objects: the store did not respond"))
         try:
             async with asyncio.timeout(timeout_s):
                 outcomes = await self._store.delete_batch(name, [each for part in parts for each in part.objects])
@@ -161,5 +194,5 @@ class Batches:
                 bucket.pause(PAUSE_S)
 
 
-def _size(parts: Sequence[_Part]) -> int:
+def _count_objects(parts: Sequence[_Part]) -> int:
     return sum(len(each.objects) for each in parts)

@@ -1,12 +1,12 @@
-"""Sends requests to an S3 store, reads the answers, and turns failures into `StoreError`.
+"""Sends HTTP requests to an S3 store, parses the responses, and converts failures into `StoreError`.
 
 Invariants:
 
-- No request is retried or redirected, since each deletion needs its own check of `may_proceed` (I8).
+- No request is retried or redirected, because each deletion needs a separate check of `may_proceed` (I8).
 - Every request has a timeout.
 - No error contains a credential.
 
-Must not know: claims, what an answer means. Runs on one event loop.
+Must not know: claims, what a response means for a cleanup. Runs on one event loop.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.cluster.handlers import importing_libraries
 from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.http import send_once
-from garbagetruck.cluster.handlers.s3.errors import StoreError, one_line, refusal
+from garbagetruck.cluster.handlers.s3.errors import StoreError, parse_error_response, to_single_line
 from garbagetruck.cluster.handlers.s3.options import S3Options
 
 if TYPE_CHECKING:
@@ -37,9 +37,15 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX = 100
 IDLE_S_MAX = 12.0
-"""Of a connection. AWS closes one after 20 s, and a request that meets this fails."""
+"""How long an idle connection is kept for reuse.
+
+AWS closes an idle connection after 20 s, and a request that is sent at that moment fails.
+"""
 REQUESTS_PER_TURN_MAX = 6
-"""Of the loop. Preparing a request blocks it, and a batch may have hundreds."""
+"""The maximum number of requests that are prepared in one iteration of the event loop.
+
+Preparing a request blocks the loop, and a batch of cleanups may need hundreds of requests.
+"""
 
 _OPERATIONS = {
     "abort_multipart_upload": ("DELETE", ""),
@@ -51,38 +57,43 @@ _OPERATIONS = {
     "head_bucket": ("HEAD", ""),
     "head_object": ("HEAD", ""),
     "list_multipart_uploads": ("GET", "uploads"),
-    "list_object_versions": ("GET", "versions&encoding-type=url"),  # XML cannot hold every key
+    "list_object_versions": ("GET", "versions&encoding-type=url"),  # some keys are not valid in XML
     "list_objects_v2": ("GET", "list-type=2&encoding-type=url"),
     "list_parts": ("GET", ""),
     "put_object": ("PUT", ""),
 }
-"""Each one's method, and the beginning of its query."""
+"""The HTTP method and the fixed part of the query string for each S3 operation."""
 _OPTIONAL = frozenset({"get_object_legal_hold", "get_object_retention"})
-"""The account need not be allowed these operations, so their denial is no reason to read the credentials again."""
+"""The operations for which the account does not need permission.
+
+If the store denies one of them, the credentials are not reloaded.
+"""
 _HEADERS = frozenset({"If-Match", "x-goog-if-generation-match"})
-"""The arguments that are no part of the query."""
+"""The request arguments that are sent as HTTP headers instead of in the query string."""
 
 Fields = dict[str, str]
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
+    """A parsed HTTP response from the S3 store."""
+
     status: int
     headers: Mapping[str, str]
-    """Their names may be written in any case."""
+    """The response headers. Lookups are case-insensitive."""
     fields: Fields
-    """The texts of the elements right below the document's root."""
+    """The text of each direct child of the XML root element, by tag name."""
     entries: defaultdict[str, list[Fields]] = field(default_factory=lambda: defaultdict(list))
-    """The same elements by their names, each with the texts of its own elements."""
+    """The direct children of the XML root element, grouped by tag name. Each is a dict of its own children's texts."""
 
     @property
-    def is_of_marker(self) -> bool:
-        """Whether the object that was asked for, or made by a deletion, is a deletion marker."""
+    def is_delete_marker(self) -> bool:
+        """True if the object that was requested, or that a deletion created, is an S3 delete marker."""
         return self.headers.get("x-amz-delete-marker", "").lower() == "true"
 
 
 class StoreConnection:
-    """One endpoint, under one set of credentials. Made without touching anything."""
+    """An HTTP client for one S3 endpoint and one set of credentials. The constructor performs no I/O."""
 
     _account: "Account"
 
@@ -92,12 +103,15 @@ class StoreConnection:
         self._turns = asyncio.Semaphore(REQUESTS_PER_TURN_MAX)
 
     async def open(self) -> None:
-        """Connect to nothing yet, so that a node starts while the store is down. Raises `StoreError`."""
+        """Create the HTTP session. Raise `StoreError` if the client cannot be set up.
+
+        No connection is opened yet, so that a node can start while the store is down.
+        """
         assert self._session is None, "a connection is opened once at a time"
         try:
-            self._account = await run_in_daemon_thread(self._make_account)
-        except Exception as error:  # botocore has no one root for its errors
-            raise StoreError(f"the store's client cannot be made: {error}") from error
+            self._account = await run_in_daemon_thread(self._create_account)
+        except Exception as error:  # botocore's errors have no common base class
+            raise StoreError(f"cannot create the S3 client: {error}") from error
         self._session = aiohttp.ClientSession(
             headers={"Accept-Encoding": "identity", "User-Agent": "garbagetruck"},
             skip_auto_headers=("Content-Type",),
@@ -110,7 +124,7 @@ class StoreConnection:
             auto_decompress=False,
         )
 
-    def _make_account(self) -> "Account":
+    def _create_account(self) -> "Account":
         with importing_libraries():
             from garbagetruck.cluster.handlers.s3.aws import Account
         return Account(self._options)
@@ -121,75 +135,98 @@ class StoreConnection:
         if session is not None:
             await session.close()
 
-    async def wait_for_turn(self) -> None:
-        """Let the node's other work come between the many requests of a batch."""
+    async def yield_to_event_loop(self) -> None:
+        """Yield to the event loop, so that a burst of requests does not starve the node's other tasks."""
         async with self._turns:
             await asyncio.sleep(0)
 
     async def request(
         self, operation: str, bucket: str, key: str = "", arguments: Fields | None = None, body: bytes = b""
     ) -> Answer:
-        """Send one request, whose arguments have S3's own names. Raises `StoreError`, but not for a refused `HEAD`."""
-        (method, action), given = _OPERATIONS[operation], arguments or {}
-        if method == "DELETE" and not (key and all(given.values())):  # it would mean the bucket, or have no condition
+        """Sign and send one request, and return the parsed response. The keys of `arguments` are S3's parameter names.
+
+        Raise `StoreError` if the request fails. An error status for a `HEAD` request is returned instead of raised.
+        """
+        method, action = _OPERATIONS[operation]
+        given = arguments or {}
+        # An empty key would address the bucket itself, and an empty id or ETag would make the deletion unconditional.
+        has_empty_value = not key or not all(given.values())
+        if method == "DELETE" and has_empty_value:
             raise StoreError(f"{operation}: the store listed an empty key, id or ETag", of_target=True)
         assert self._session is not None, "it was opened"
         base = self._account.urls[bucket]
         query = urlencode({name: each for name, each in given.items() if name not in _HEADERS}, quote_via=quote)
         path = f"{base.raw_path.rstrip('/')}/{quote(key)}" if key else base.raw_path
-        url = URL(f"{base.origin()}{path}?{'&'.join(filter(None, (action, query)))}", encoded=True)
-        headers = {name: given[name] for name in _HEADERS & given.keys()} | {"Host": str(base.host_port_subcomponent)}
-        if body:  # every store takes this checksum, some demand it, and some refuse the newer ones
+        full_query = "&".join(part for part in (action, query) if part)
+        url = URL(f"{base.origin()}{path}?{full_query}", encoded=True)
+        headers = {name: given[name] for name in _HEADERS & given.keys()}
+        headers["Host"] = str(base.host_port_subcomponent)
+        if body:  # all stores accept an MD5 checksum, some require it, and some reject newer algorithms
             headers["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         try:
             signed = await self._account.sign(bucket, method, url, headers, body)
             sent = self._session.request(method, url, headers=signed, data=body or None, allow_redirects=False)
             async with sent as response:
-                answer = _read_answer(response, await response.read())
+                answer = _parse_response(response, await response.read())
         except (aiohttp.ClientError, OSError, ET.ParseError, ValueError, LookupError) as error:
-            said = "no HTTP" if isinstance(error, aiohttp.ClientResponseError) else error  # its text may echo a token
-            where = f"{base.origin()}, ignoring {base.scheme}_proxy" if base.scheme in getproxies() else base.origin()
-            raise StoreError(one_line(f"{operation}: {where}: {type(error).__name__}: {said}")) from None
+            # The text of a `ClientResponseError` may echo a token, so it is not shown.
+            detail = "no HTTP" if isinstance(error, aiohttp.ClientResponseError) else error
+            endpoint = str(base.origin())
+            if base.scheme in getproxies():
+                endpoint += f", ignoring {base.scheme}_proxy"
+            raise StoreError(to_single_line(f"{operation}: {endpoint}: {type(error).__name__}: {detail}")) from None
         if HTTPStatus.MULTIPLE_CHOICES <= answer.status <= HTTPStatus.BAD_REQUEST:
-            _name_region(answer, self._options.region)
-        if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":  # its refusal does not say why
+            _explain_wrong_region(answer, self._options.region)
+        # An error response to HEAD has no body with an error code, so the caller interprets the status.
+        if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":
             return answer
-        refused = refusal(operation, answer.fields, answer.status, answer.headers)
+        refused = parse_error_response(operation, answer.fields, answer.status, answer.headers)
         if refused.denied and not refused.of_target and operation not in _OPTIONAL:
             self._account.is_stale = True
         raise refused
 
 
-def _name_region(answer: Answer, configured: str) -> None:
-    """Replace the message of a refusal that tells where the bucket is. The store's own text leaves that out."""
+def _explain_wrong_region(answer: Answer, configured: str) -> None:
+    """Rewrite the message of an error response that shows that the bucket is in another region.
+
+    The store's own message does not name the bucket's region.
+    """
     place = answer.headers.get("x-amz-bucket-region") or answer.fields.get("Region") or answer.fields.get("Endpoint")
     if place and place != configured:
         remedy = "set `region` and any `endpoint_url` to match, or give the bucket a handler of its own"
         answer.fields["Message"] = f"the bucket is in {place}, and the handler's region is {configured}; {remedy}"
 
 
-def _read_answer(response: aiohttp.ClientResponse, body: bytes) -> Answer:
-    """Raises for a success whose body is no XML. Of a proxy's error page, only the status counts."""
+def _parse_response(response: aiohttp.ClientResponse, body: bytes) -> Answer:
+    """Parse an HTTP response into an `Answer`. Raise an error if a successful response has a body that is not XML.
+
+    If an error response is not an S3 error document, such as a proxy's error page, only its status is used.
+    """
     status = response.status
     has_failed = response.status >= HTTPStatus.MULTIPLE_CHOICES
     root = ET.Element("")
-    with suppress(ET.ParseError, ValueError, LookupError) if has_failed or not body else nullcontext():
-        root = ET.fromstring(body)  # noqa: S314 - it loads no external entity
-    if _name(root) == "Error":  # a store may fail after it has sent the status of a success
-        return Answer(status if has_failed else HTTPStatus.INTERNAL_SERVER_ERROR, response.headers, _fields(root))
+    may_lack_xml = has_failed or not body
+    with suppress(ET.ParseError, ValueError, LookupError) if may_lack_xml else nullcontext():
+        root = ET.fromstring(body)  # noqa: S314 - ElementTree loads no external entities
+    if _strip_namespace(root) == "Error":
+        # A store may send a success status, and then report an error in the body.
+        error_status = status if has_failed else HTTPStatus.INTERNAL_SERVER_ERROR
+        return Answer(error_status, response.headers, _parse_child_texts(root))
     if has_failed:
         return Answer(status, response.headers, {"Code": str(status), "Message": response.reason or ""})
     encoded = ("Key", "NextKeyMarker") if root.findtext("{*}EncodingType") == "url" else ()
-    answer = Answer(status, response.headers, _fields(root, encoded))
+    answer = Answer(status, response.headers, _parse_child_texts(root, encoded))
     for element in root:
-        answer.entries[_name(element)].append(_fields(element, encoded))
+        answer.entries[_strip_namespace(element)].append(_parse_child_texts(element, encoded))
     return answer
 
 
-def _fields(element: ET.Element, encoded: Sequence[str] = ()) -> Fields:
-    fields = {_name(each): each.text or "" for each in element}
+def _parse_child_texts(element: ET.Element, encoded: Sequence[str] = ()) -> Fields:
+    """Return the text of each child element by tag name. The fields that are named in `encoded` are URL-decoded."""
+    fields = {_strip_namespace(each): each.text or "" for each in element}
     return fields | {name: unquote_plus(fields[name]) for name in encoded if name in fields}
 
 
-def _name(element: ET.Element) -> str:
+def _strip_namespace(element: ET.Element) -> str:
+    """Return an XML element's tag without its namespace."""
     return element.tag.rpartition("}")[2]

@@ -1,4 +1,4 @@
-"""How a request to an S3 store fails, and what each of the store's error codes means.
+"""Defines the errors of S3 requests, and classifies the error codes that stores return.
 
 Must not know: claims.
 """
@@ -22,34 +22,47 @@ NO_VERSION_IDS = (
 )
 
 _GONE = frozenset({"NoSuchKey", "NoSuchVersion", "NoSuchUpload"})
-"""Only a store sends these codes. A bare 404 may come from a proxy, and proves nothing."""
+"""The error codes which prove that an object, version or upload does not exist.
+
+Only a store sends these codes. A bare 404 may come from a proxy, and proves nothing.
+"""
 _CHANGED = frozenset({"PreconditionFailed", "ConditionalRequestConflict", "412"})
-_FOR_GOOD = frozenset({"NotImplemented", "MethodNotAllowed", "InvalidArgument", "KeyTooLongError", "501", "405"})
+_NOT_RETRYABLE = frozenset({"NotImplemented", "MethodNotAllowed", "InvalidArgument", "KeyTooLongError", "501", "405"})
+"""The error codes for which a retry would fail in the same way."""
 _PROTECTED = frozenset({"AccessDenied", "InvalidRequest", "ObjectUnderActiveHold", "RetentionPolicyNotMet"})
-"""How the deletion of a locked or denied object is refused: by AWS and Ceph, by MinIO, and in two ways by Google."""
+"""The error codes with which stores refuse to delete a locked or forbidden object.
+
+AWS and Ceph send `AccessDenied`, MinIO sends `InvalidRequest`, and Google sends the other two.
+"""
 _CONFLICTS = frozenset({409, 412, 423})
 _DELETIONS = frozenset({"delete_object", "delete_objects", "abort_multipart_upload"})
 _DENIED = frozenset({"AccessDenied", "ExpiredToken", "InvalidToken", "TokenRefreshRequired"})
-"""These may come without the status 403: an entry in the answer to a batch has no status, and a bad token has 400."""
-_NAMES_LOCK = re.compile(
+"""The error codes that mean "access denied" even without HTTP status 403.
+
+An entry in a batch response has no status, and an invalid token gets status 400.
+"""
+_LOCK_MESSAGE = re.compile(
     "Access Denied because object protected by object lock|forbidden by object lock|Object is WORM protected",
     re.IGNORECASE,
 )
-"""How the messages of AWS, Ceph and MinIO begin. Their codes do not tell a lock from other refusals."""
-_NAMES_PERMISSION = "is not authorized to"
-"""In AWS's message for a missing permission."""
+"""Matches the start of the messages with which AWS, Ceph and MinIO report an Object Lock.
+
+Their error codes do not distinguish a lock from other denials.
+"""
+_MISSING_PERMISSION_MESSAGE = "is not authorized to"
+"""The phrase that AWS's error message contains when the account lacks a permission."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lock:
-    """A retention or hold that keeps the store from deleting an object."""
+    """A retention period or hold that prevents the store from deleting an object."""
 
     kind: str
-    """Completes the sentence "the object is under ..."."""
+    """The name of the lock for messages, such as "a legal hold". It completes "the object is under ..."."""
     until_s: float = math.inf
-    """When it ends, in seconds since 1970. Infinite if no end is known."""
+    """When the lock expires, as a Unix time in seconds. Infinite if no expiry is known."""
     is_irrevocable: bool = False
-    """Whether it is known that nobody can lift it early."""
+    """True if the lock is known to be impossible to remove before it expires."""
 
 
 UNKNOWN_LOCK = Lock("Object Lock")
@@ -57,24 +70,33 @@ UNKNOWN_LOCK = Lock("Object Lock")
 
 @dataclass(eq=False)
 class StoreError(Exception):
-    """A request failed; `str()` is for the operator."""
+    """A request to the S3 store failed. The message is written for the operator."""
 
     error: str
     retryable: bool = True
-    """If not, the same would happen again."""
+    """False if a retry would fail in the same way."""
     of_target: bool = False
-    """It concerns one object, and not the store."""
+    """True if the failure concerns only one object, and not the whole store."""
     denied: bool = False
-    """The store refused the credentials, or what was asked with them."""
+    """True if the store rejected the credentials, or they lack the permission for the request."""
     put_off: bool = False
-    """The store asks for fewer requests, or is unavailable for now. That is no failure."""
+    """True if the store is throttling requests or is temporarily unavailable.
+
+    This does not count as a failed attempt.
+    """
     may_have_acted: bool = False
-    """With `put_off`: the store has asked for no delay, so it may have broken off in the middle of the request."""
+    """True if the store was unavailable but was not throttling, so the request may have been partly executed.
+
+    It is set only together with `put_off`.
+    """
     again_in_s: float | None = None
     lock: Lock | None = None
-    """The lock because of which a deletion was refused."""
+    """The retention or hold that made the store refuse a deletion, if the response identified one."""
     may_be_lock: bool = False
-    """A deletion was denied without a reason. SeaweedFS answers so for a lock, and for a missing permission."""
+    """True if a deletion was denied and the response does not blame a missing permission, so the object may be locked.
+
+    SeaweedFS sends the same response for a lock and for a missing permission.
+    """
 
     @override
     def __str__(self) -> str:
@@ -82,51 +104,57 @@ class StoreError(Exception):
 
     @property
     def is_refusal(self) -> bool:
-        """Whether it is certain that the request had no effect. After a 5xx or a timeout nobody knows."""
+        """True if the request certainly had no effect. After a 5xx status or a timeout, the effect is unknown."""
         return self.denied or self.of_target
 
 
 class ChangedError(StoreError):
-    """The store found another object than the one that was named."""
+    """A conditional request failed, because the object has been replaced or changed."""
 
 
 class UnfencedError(StoreError):
-    """The store does not offer what the chosen fence binds a deletion to."""
+    """The store lacks the version ids, generations or conditional deletes that the configured `fence` option needs."""
 
 
 class GoneError(StoreError):
-    """What was named is not there: a success for a deletion, and an error for a list."""
+    """The object, version or upload does not exist. This is a success for a deletion, and an error for a listing."""
 
 
-def refusal(
+def parse_error_response(
     operation: str, details: Mapping[str, str], status: int = 0, headers: Mapping[str, str] | None = None
 ) -> StoreError:
-    """What an error that the store answered with means. One in the answer to a batch has only details."""
+    """Convert an S3 error response into the matching `StoreError`.
+
+    `details` holds the fields of the error document. An error inside a batch response has no status and no headers.
+    """
     code = details.get("Code", "")
-    said = one_line(f"{operation}: {code}: {details.get('Message', '')}")
+    message = to_single_line(f"{operation}: {code}: {details.get('Message', '')}")
     if code in _GONE:
-        return GoneError(said)
+        return GoneError(message)
     if code in _CHANGED:
-        return ChangedError(said, of_target=True)
+        return ChangedError(message, of_target=True)
     again_in_s = retry_after_s(headers or {}, time.time())
     asks_for_delay = code == "SlowDown" or is_put_off(status, again_in_s)
     is_unavailable = code == "ServiceUnavailable" or status == HTTPStatus.SERVICE_UNAVAILABLE
     is_protected = operation in ("delete_object", "delete_objects") and code in _PROTECTED
     return StoreError(
-        said,
-        retryable=code not in _FOR_GOOD,
+        message,
+        retryable=code not in _NOT_RETRYABLE,
         of_target=operation in _DELETIONS and (code in _PROTECTED or status in _CONFLICTS),
         denied=status == HTTPStatus.FORBIDDEN or code in _DENIED,
         put_off=asks_for_delay or is_unavailable,
         may_have_acted=is_unavailable and not asks_for_delay,
         again_in_s=again_in_s,
-        lock=_named_lock(details) if is_protected else None,
-        may_be_lock=is_protected and _NAMES_PERMISSION not in details.get("Message", ""),
+        lock=_parse_reported_lock(details) if is_protected else None,
+        may_be_lock=is_protected and _MISSING_PERMISSION_MESSAGE not in details.get("Message", ""),
     )
 
 
-def _named_lock(details: Mapping[str, str]) -> Lock | None:
-    """The lock that a refusal names. Only Google's has a date, at the end of its text."""
+def _parse_reported_lock(details: Mapping[str, str]) -> Lock | None:
+    """Return the retention or hold that an error response reports, or None if it reports none.
+
+    Only Google's response includes the expiry date, at the end of its text.
+    """
     message = details.get("Message", "")
     if details["Code"] == "ObjectUnderActiveHold":
         return Lock("a hold")
@@ -134,16 +162,17 @@ def _named_lock(details: Mapping[str, str]) -> Lock | None:
         text = details.get("Details") or message
         date = text.rpartition(" until ")[2].strip(". \n")
         return Lock("retention", parse_date_s(date) or math.inf)
-    return UNKNOWN_LOCK if _NAMES_LOCK.match(message) else None
+    return UNKNOWN_LOCK if _LOCK_MESSAGE.match(message) else None
 
 
 def parse_date_s(text: str) -> float | None:
-    """An ISO 8601 time in seconds since 1970, or None if the text is no such time."""
+    """Parse an ISO 8601 time into a Unix time in seconds. Return None if the text is invalid."""
     try:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
         return None
 
 
-def one_line(text: str) -> str:
+def to_single_line(text: str) -> str:
+    """Collapse all whitespace into single spaces, and truncate the text to `MESSAGE_CHARACTERS_MAX`."""
     return " ".join(text.split())[:MESSAGE_CHARACTERS_MAX]

@@ -1,4 +1,8 @@
-"""Google's V4 signature. AWS's needs `x-amz-` headers, and Google refuses those beside an `x-goog-` condition."""
+"""Signs requests to Google Cloud Storage with Google's V4 signature.
+
+The AWS signature cannot be used. It requires `x-amz-` headers, and Google rejects those in a request that also has an
+`x-goog-` precondition.
+"""
 
 import hashlib
 import hmac
@@ -11,17 +15,18 @@ _ALGORITHM = "GOOG4-HMAC-SHA256"
 
 
 def sign(key_id: str, secret: str, method: str, url: URL, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
-    """Return `headers` with those of the signature. They include `Host`."""
+    """Return `headers` with Google's V4 signature headers added. `headers` must include `Host`."""
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     content = hashlib.sha256(body).hexdigest()
     signed = {name.lower(): value for name, value in headers.items()}
     signed = dict(sorted((signed | {"x-goog-date": now, "x-goog-content-sha256": content}).items()))
-    query = "&".join(
-        map("=".join, sorted(each.partition("=")[::2] for each in url.raw_query_string.split("&") if each))
-    )
+    parameters = [each.partition("=") for each in url.raw_query_string.split("&") if each]
+    sorted_parameters = sorted((name, value) for name, _, value in parameters)
+    query = "&".join(f"{name}={value}" for name, value in sorted_parameters)
     lines = "".join(f"{name}:{value}\n" for name, value in signed.items())
     names = ";".join(signed)
-    digest = hashlib.sha256(f"{method}\n{url.raw_path}\n{query}\n{lines}\n{names}\n{content}".encode()).hexdigest()
+    canonical_request = f"{method}\n{url.raw_path}\n{query}\n{lines}\n{names}\n{content}"
+    digest = hashlib.sha256(canonical_request.encode()).hexdigest()
     scope = f"{now[:8]}/auto/storage/goog4_request"
     signature = f"GOOG4{secret}".encode()
     for part in (*scope.split("/"), f"{_ALGORITHM}\n{now}\n{scope}\n{digest}"):

@@ -1,21 +1,21 @@
-"""The `s3` handler: an attempt removes what was observed before its claim, and nothing that was written since.
+"""The `s3` handler. An attempt deletes only the objects that were observed before its claim, never ones written since.
 
-The operator chooses how the store fences (I1, I5):
+The operator's `fence` option chooses how a late deletion is kept from removing a newer object (I1, I5):
 
-- `version`: objects are deleted by version id. A later write has another id, whatever its bytes are. Only the id
-  `null` comes again, so an identity says when it has one.
-- `gcs`: an object is deleted if it still has the observed generation. Each write has another generation.
-- `etag`: an object is deleted if it still has the observed ETag. The same bytes, written again, have the same ETag.
-- `none`: an object that is re-created between comparison and deletion is lost.
+- `version`: objects are deleted by version id. A later write gets a different id, whatever its content. Only the id
+  `null` is reused, so an identity that includes such a version is marked as unfenced.
+- `gcs`: an object is deleted only if it still has the observed Google generation. Each write gets a new generation.
+- `etag`: an object is deleted only if it still has the observed ETag. Rewriting the same bytes gives the same ETag.
+- `none`: an object that is re-created between the comparison and the deletion is lost.
 
-Unfinished uploads are always fenced: they are aborted by id, and ids are never reused.
+Unfinished uploads are always fenced, because they are aborted by id, and ids are never reused.
 
 Invariants:
 
-- Everything that is deleted is part of the committed identity.
-- An empty list does not prove absence (I13). A key is looked up, and a prefix is listed again after its deletions.
-  What is still listed then is not deleted, whatever the store has answered.
-- One attempt removes at most `objects_max` objects, and as many uploads. With versions that bound is at least two.
+- Everything that is deleted is part of the identity that the claim committed.
+- An empty listing does not prove that nothing exists (I13). A key is also requested directly, and a prefix is listed
+  again after its deletions. An object that is still listed then counts as not deleted, whatever the store responded.
+- One attempt removes at most `objects_max` objects and `objects_max` uploads. With versions, the limit is at least two.
 
 Must not know: botocore.
 """
@@ -37,18 +37,21 @@ from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.locks import Locks
-from garbagetruck.cluster.handlers.s3.looks import Looks, Shared
-from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, locate, stores_of
+from garbagetruck.cluster.handlers.s3.looks import Looks, Prefetched
+from garbagetruck.cluster.handlers.s3.options import EVERY_KEY, SCHEME, Place, S3Options, describe_stores, locate
 from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal
-from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, UNSPELLED, Store
+from garbagetruck.cluster.handlers.s3.store import REPLACEMENT_CHARACTER, SHARED_WAIT_S, ObjectVersion, Store, Upload
 
 CHECK_TIMEOUT_S = 20.0
 REACH_EVERY_S = 10.0
-"""How long an answer of the endpoint shows that it can be reached. Stores charge for each request."""
-PORTIONS_REMEMBERED_MAX = 1_024
+"""How long a successful reachability check of the endpoint is cached. Stores charge for each request."""
+PARTIAL_ATTEMPTS_REMEMBERED_MAX = 1_024
 DELETION_WAIT_S = 0.1
-"""How long a deletion waits for the others of its batch. Without a fence it must stay close to its comparison."""
+"""How long a deletion waits for the other cleanups of its batch, so that they can share a request.
+
+The wait is short, because an unconditional deletion must follow soon after the check that the object is unchanged.
+"""
 
 _IGNORES_CONDITIONS = (
     'the store does not heed If-Match, so nothing fences: choose another fence (fence = "gcs" for Google Cloud Storage)'
@@ -59,30 +62,36 @@ _MAY_IGNORE_CONDITIONS = (
 
 
 class S3Handler(BatchHandler):
-    """Removes things from the named buckets of one store."""
+    """A cleanup handler that deletes objects and unfinished uploads from the configured buckets of one S3 store."""
 
     scheme: ClassVar[str] = SCHEME
 
     def __init__(self, name: str, options: S3Options) -> None:
         self._options = options
         self._store_name = options.store or name
-        self._stores = stores_of(name, options)
-        self._reach_at_s = 0.0
+        self._stores = describe_stores(name, options)
+        self._next_reachability_check_s = 0.0
         self._connection = StoreConnection(options)
         self._store = Store(self._connection, options.fence)
         self._probes = Probes(self._connection, self._store, options)
         self._batches = Batches(self._store, self._probes)
         self._locks = Locks(self._store)
         self._looks = Looks(self._store, options)
-        self._heeds_conditions: set[str] = set()
-        """Buckets that were seen to refuse a deletion whose condition does not hold."""
-        self._portions: deque[tuple[str, str]] = deque(maxlen=PORTIONS_REMEMBERED_MAX)
-        """Idempotency key and identity of the latest attempts that went on."""
+        self._buckets_enforcing_if_match: set[str] = set()
+        """The buckets that are known to reject a deletion whose `If-Match` condition fails."""
+        self._partial_attempts: deque[tuple[str, str]] = deque(maxlen=PARTIAL_ATTEMPTS_REMEMBERED_MAX)
+        """The idempotency key and target identity of recent attempts that deleted only a part of their target.
+
+        If the same pair comes up again, the cleanup is making no progress.
+        """
 
     @override
     def check(self) -> Sequence[str]:
-        """Connects, lists, and asks what each bucket can do. Blocks, and must not be called on a loop."""
-        return asyncio.run(self._check())
+        """Connect to the store, test each configured bucket and prefix, and return the problems found.
+
+        This blocks, and must not be called from an event loop.
+        """
+        return asyncio.run(self._find_all_problems())
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
@@ -90,7 +99,10 @@ class S3Handler(BatchHandler):
 
     @override
     def fences(self, parameters: Mapping[str, str]) -> bool:
-        """An ETag does not fence: the same bytes, written again, have the same one."""
+        """Return True if a delayed deletion cannot remove an object that was re-created in the meantime.
+
+        An ETag does not guarantee this, because an object that is rewritten with the same bytes has the same ETag.
+        """
         return self._options.fence in ("version", "gcs") or bool(parameters.get("upload_id"))
 
     @override
@@ -103,20 +115,21 @@ class S3Handler(BatchHandler):
 
     @override
     def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
-        return [
-            TemporaryRoot(
-                location=BUCKET_SCHEME + bucket, parameters={"bucket": bucket}, prefix="" if each == EVERY_KEY else each
-            )
-            for bucket, prefixes in self._options.buckets.items()
-            for each in prefixes
-        ]
+        roots = []
+        for bucket, prefixes in self._options.buckets.items():
+            for allowed in prefixes:
+                prefix = "" if allowed == EVERY_KEY else allowed
+                location = BUCKET_SCHEME + bucket
+                roots.append(TemporaryRoot(location=location, parameters={"bucket": bucket}, prefix=prefix))
+        return roots
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        """A bucket has no id, so this only shows that the endpoint answers."""
-        if time.monotonic() >= self._reach_at_s:
-            await self._connection.request("head_bucket", self._stores[0].name)  # a refusal is an answer, too
-            self._reach_at_s = time.monotonic() + REACH_EVERY_S
+        """Check that the endpoint is reachable. Return no store ids, because buckets have none."""
+        if time.monotonic() >= self._next_reachability_check_s:
+            # Even an error status proves that the endpoint is reachable.
+            await self._connection.request("head_bucket", self._stores[0].name)
+            self._next_reachability_check_s = time.monotonic() + REACH_EVERY_S
         return {}
 
     @override
@@ -125,12 +138,15 @@ class S3Handler(BatchHandler):
 
     @override
     async def probe(self) -> None:
-        """Raise when the fence does not hold in some bucket, or when no bucket can be used.
+        """Raise `ValueError` if a bucket does not support the configured `fence` option, or if no bucket is usable.
 
-        A bucket that is merely missing or denied stops no other: `clean` looks at its fence before it deletes there.
+        One missing or forbidden bucket does not disable the others. That is safe, because `clean` checks the fence of a
+        bucket before it deletes there.
         """
         buckets = self._options.buckets
-        errors = await asyncio.gather(*(self._problem_with(name, prefixes[0]) for name, prefixes in buckets.items()))
+        errors = await asyncio.gather(
+            *(self._find_prefix_problem(name, prefixes[0]) for name, prefixes in buckets.items())
+        )
         for bucket, error in zip(buckets, errors, strict=True):
             if isinstance(error, UnfencedError) or all(errors):
                 raise ValueError(f"bucket {bucket}: {error}")
@@ -141,53 +157,68 @@ class S3Handler(BatchHandler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        return await self._observe(parameters, self._looks.first(parameters, Shared()))
+        return await self._observe(parameters, self._looks.list_before_claim(parameters, Prefetched()))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        return await self._clean(call, self._looks.second(call.parameters, Shared(), call.identity))
+        return await self._clean(call, self._looks.list_before_deletion(call.parameters, Prefetched(), call.identity))
 
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        """The answers come together, so that the batch is still one when it is cleaned."""
-        shared = await self._looks.share(parameters, SHARED_WAIT_S, is_first=True)
-        looks = (self._looks.first(each, shared) for each in parameters)
-        await in_step(looks, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
+        """Observe a batch of targets with shared listings, and pass each result to `answer`.
+
+        The results are delivered together, so that the cleanups stay in one batch for their deletions.
+        """
+        shared = await self._looks.prefetch_batch(parameters, SHARED_WAIT_S, is_first=True)
+        listings = (self._looks.list_before_claim(each, shared) for each in parameters)
+        await in_step(listings, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         wait_s = min(SHARED_WAIT_S, calls[0].remaining_s() * RESERVE_SHARE)
-        shared = await self._looks.share((each.parameters for each in calls), wait_s, is_first=False)
+        shared = await self._looks.prefetch_batch((each.parameters for each in calls), wait_s, is_first=False)
 
-        async def look(call: CleanupCall) -> Contents:
+        async def list_again(call: CleanupCall) -> Contents:
             if not call.may_proceed():
                 raise NotStarted(NOT_USED)
-            return await self._looks.second(call.parameters, shared, call.identity)
+            return await self._looks.list_before_deletion(call.parameters, shared, call.identity)
 
-        await in_step(map(look, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer)
+        await in_step(map(list_again, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer)
 
-    async def _observe(self, parameters: Mapping[str, str], look: Awaitable[Contents]) -> str:
+    async def _observe(self, parameters: Mapping[str, str], pending_listing: Awaitable[Contents]) -> str:
+        """Wait for the listing of a target, and return the target's identity, with its size if that is known.
+
+        Raise `NotYet` if the store is throttling or the objects are locked, and `ObservationError` if the listing
+        fails.
+        """
         try:
-            listing = await look
+            listing = await pending_listing
         except StoreError as error:
             if error.put_off:
                 raise NotYet(str(error), again_in_s=error.again_in_s) from error
             bucket = locate(parameters, self._options.buckets).bucket
             first_prefix = self._options.buckets[bucket][0]
-            of_target = error.of_target or (error.denied and await self._problem_with(bucket, first_prefix) is None)
+            of_target = error.of_target
+            if error.denied and not of_target:
+                # If the bucket is usable in general, the denial concerns only this target.
+                of_target = await self._find_prefix_problem(bucket, first_prefix) is None
             raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
         await self._locks.raise_if_locked(listing.place, listing.identity)
-        if listing.found and listing.is_complete and not listing.uploads and self._store.frees(listing.place.bucket):
+        is_size_known = listing.found and listing.is_complete and not listing.uploads
+        if is_size_known and self._store.deletion_frees_space(listing.place.bucket):
             return interface.SizedIdentity(listing.identity, sum(each.size for each in listing.found))
         return listing.identity
 
-    async def _clean(self, call: CleanupCall, look: Awaitable[Contents]) -> CleanupResult:
+    async def _clean(self, call: CleanupCall, pending_listing: Awaitable[Contents]) -> CleanupResult:
+        """Wait for a fresh listing of the target, and delete its contents if they are unchanged since the claim."""
         try:
-            listing = await look
+            listing = await pending_listing
             if listing.identity != call.identity:
                 return changed(call.identity, listing.identity).result(untouched=True)
-            if listing.found and (unfenced := await self._unfenced(listing.place)) is not None:
-                return CleanupResult.failed(unfenced, untouched=True)
+            if listing.found:
+                fence_problem = await self._find_fence_problem(listing.place)
+                if fence_problem is not None:
+                    return CleanupResult.failed(fence_problem, untouched=True)
         except StoreError as error:
             if error.put_off:
                 return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=True)
@@ -201,79 +232,102 @@ class S3Handler(BatchHandler):
         removal = Removal(self._store, self._batches, self._locks, listing.place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
         if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
-            result = await self._look_again(listing) or result
+            result = await self._verify_prefix_deleted(listing) or result
             if result.verdict is Verdict.FAILED:
-                return result  # without a size: the store's answers did not tell what went
+                return result  # no size is reported, because the store's responses have proved unreliable
         if result.verdict is Verdict.GOES_ON:
-            portion = (call.idempotency_key, call.identity)
-            if portion in self._portions:  # or attempts would follow each other for ever, without a pause
-                return CleanupResult.failed("the store still lists all that it agreed to delete", of_target=True)
-            self._portions.append(portion)
+            progress_key = (call.idempotency_key, call.identity)
+            if (
+                progress_key in self._partial_attempts
+            ):  # without this check, the cleanup would be retried forever with no delay
+                problem = "the store confirmed the previous attempt's deletions, but still lists the same objects"
+                return CleanupResult.failed(problem, of_target=True)
+            self._partial_attempts.append(progress_key)
         return replace(result, removed_bytes=removal.removed_bytes)
 
-    async def _look_again(self, removed: Contents) -> CleanupResult | None:
-        """Fail if a removed thing is still listed, and go on if one has hidden others. The rest was written since."""
+    async def _verify_prefix_deleted(self, removed: Contents) -> CleanupResult | None:
+        """List a prefix again after its deletions. Return None if the cleanup is complete, or else a new result.
+
+        The attempt fails if a deleted object or upload is still listed. Another attempt is requested if the listing
+        fails, or shows objects that a deleted object had hidden. Any other objects were written after the claim, and
+        are left alone.
+        """
         store = self._store
         bucket = removed.place.bucket
         prefix = removed.place.key
         limit = self._options.objects_max
+        left: list[ObjectVersion] = []
+        uploads: list[Upload] = []
         try:
-            left = (await store.below(bucket, prefix, limit, confirm=False))[0] if removed.found else []
-            uploads = (await store.uploads_below(bucket, prefix, limit))[0] if removed.uploads else []
+            if removed.found:
+                left, _ = await store.find_under_prefix(bucket, prefix, limit, confirm=False)
+            if removed.uploads:
+                uploads, _ = await store.find_uploads_under_prefix(bucket, prefix, limit)
         except StoreError as error:
-            return CleanupResult.goes_on(f"all that was listed is removed, but a second look failed: {error}")
+            return CleanupResult.goes_on(
+                f"the listed objects were deleted, but listing the prefix again failed: {error}"
+            )
         before = {*removed.uploads, *(replace(each, is_latest=True) for each in removed.found)}
         stayed = [each.key for each in left if replace(each, is_latest=True) in before]
-        if stayed := stayed + [each.key for each in uploads if each in before]:
-            others = f" and {len(stayed) - 1} more" if stayed[1:] else ""
-            why = f", and its list has {UNSPELLED} in place of a control character" if UNSPELLED in stayed[0] else ""
-            problem = f"the store still lists {stayed[0]!r}{others} after it called that deleted or gone{why}"
+        stayed += [each.key for each in uploads if each in before]
+        if stayed:
+            others = f" and {len(stayed) - 1} more" if len(stayed) > 1 else ""
+            why = (
+                f", and its list has {REPLACEMENT_CHARACTER} in place of a control character"
+                if REPLACEMENT_CHARACTER in stayed[0]
+                else ""
+            )
+            problem = f"the store still lists {stayed[0]!r}{others} after reporting it as deleted or missing{why}"
             return CleanupResult.failed(f"{problem}; remove it with the store's own tools", of_target=True)
         folders = tuple(f"{each.key}/" for each in removed.found)
         if any(each.key.startswith(folders) for each in left):
-            return CleanupResult.goes_on("the objects that were removed have hidden others")
+            return CleanupResult.goes_on("the deletions revealed more objects, which the store had not listed before")
         return None
 
-    async def _unfenced(self, place: Place) -> str | None:
-        """Return why the chosen fence does not hold in this bucket, or None. Raises `StoreError`."""
+    async def _find_fence_problem(self, place: Place) -> str | None:
+        """Return a message if the bucket does not support the configured `fence` option, and None if it does.
+
+        Raise `StoreError` if a request fails.
+        """
         store = self._store
         bucket = place.bucket
         match self._options.fence:
-            case "version" if not await store.has_versions(bucket):
+            case "version" if not await store.is_versioning_enabled(bucket):
                 return f"{bucket} does not keep versions, so nothing fences: enable versioning, or choose another fence"
-            case "etag" if bucket not in self._heeds_conditions:
-                if not await self._probes.heeds_conditions(bucket, place.parent):
+            case "etag" if bucket not in self._buckets_enforcing_if_match:
+                if not await self._probes.enforces_if_match(bucket, place.parent):
                     return _IGNORES_CONDITIONS if self._options.probe_object else _MAY_IGNORE_CONDITIONS
-                self._heeds_conditions.add(bucket)
+                self._buckets_enforcing_if_match.add(bucket)
         return None
 
-    async def _check(self) -> list[str]:
+    async def _find_all_problems(self) -> list[str]:
         problems: list[str] = []
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
                 await self.start()
                 for bucket, prefixes in self._options.buckets.items():
                     for prefix in prefixes:
-                        problem = await self._problem_with(bucket, prefix)
-                        problems += [f"{bucket}/{prefix}: {problem}"] if problem is not None else []
+                        problem = await self._find_prefix_problem(bucket, prefix)
+                        if problem is not None:
+                            problems.append(f"{bucket}/{prefix}: {problem}")
         except StoreError as error:
             problems.append(str(error))
         except TimeoutError:
-            problems.append(f"the store did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached")
+            problems.append(f"the store did not answer in {CHECK_TIMEOUT_S:g} s; check that it is reachable")
         finally:
             await self.stop()
         return problems
 
-    async def _problem_with(self, bucket: str, allowed: str) -> StoreError | None:
-        """What keeps the handler from cleaning below one of the operator's prefixes."""
+    async def _find_prefix_problem(self, bucket: str, allowed: str) -> StoreError | None:
+        """Return the error that prevents cleanups under one of the configured prefixes, or None if there is none."""
         store = self._store
         prefix = "" if allowed == EVERY_KEY else allowed
         try:
-            list_keys = store.versions if self._options.fence == "version" else store.objects
+            list_keys = store.list_versions if self._options.fence == "version" else store.list_objects
             await list_keys(bucket, prefix, 1)
             if self._options.uploads:
                 await store.uploads(bucket, prefix, 1)
-            unfenced = await self._unfenced(Place(bucket, f"{prefix}x"))
+            unfenced = await self._find_fence_problem(Place(bucket, f"{prefix}x"))
         except StoreError as error:
             return error
         return None if unfenced is None else UnfencedError(unfenced)

@@ -1,13 +1,14 @@
-"""Waits for objects that the store retains or holds.
+"""Makes cleanups wait for S3 objects that are under a retention period or a hold. Both are called locks here.
 
-Only a refused deletion shows a lock, so ordinary deletions cost no further request. The refusal is remembered, and
-later observations answer "not yet" without a claim, for as long as the store confirms the locks.
+A lock is discovered only when the store refuses a deletion, so ordinary deletions cost no extra request. The refusal is
+cached. Later observations of the target then raise `NotYet`, without a claim, for as long as the store confirms the
+locks.
 
 Invariants:
 
-- A cleanup waits only on evidence (I17): the refusal names a lock, or the store shows one on the refused version.
-- What is remembered can only delay a deletion. Without it, the next attempt is refused again.
-- A lock that cannot be read answers one observation. Then another deletion tests it.
+- A cleanup waits only on evidence (I17): the error response reports a lock, or the store shows one on the version.
+- The cache can only delay a deletion. If it is lost, the store refuses the next attempt again.
+- A lock that cannot be read delays only one observation. After that, another deletion tests whether it still exists.
 
 Must not know: botocore, claims. Runs on one event loop.
 """
@@ -31,28 +32,37 @@ from garbagetruck.cluster.handlers.witnesses import TimedWait
 
 POLL_S_MIN = 5.0
 POLL_S_MAX = 3_600.0
-"""The time between two looks at a lock that may be lifted early doubles within these bounds."""
+"""The longest interval between polls of a lock that can be removed early. The interval doubles from `POLL_S_MIN`."""
 READS_IN_FLIGHT_MAX = 8
-"""The most concurrent requests for the locks of one place."""
+"""The maximum number of concurrent requests that read the locks of one cleanup's objects."""
 REMEMBERED_MAX = 50_000
-"""Locks of all places. A further place waits as "accepted", and each of its polls is a deletion."""
+"""The maximum number of object locks that are cached across all cleanups.
+
+A cleanup whose locks do not fit stays in the "accepted" state, and polls by retrying its deletion.
+"""
 ABANDONED_S = 2 * AGAIN_S_MAX
-"""A wait without a poll for this long is forgotten: its resource was leased again, or another node leads."""
+"""How long cached locks are kept without being polled.
+
+Polling stops when the resource is leased again, or when another node becomes the leader.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LockedContents:
-    """The locks that kept an attempt from removing anything."""
+    """The object locks that prevented a cleanup attempt from deleting anything."""
 
     identity: str
     locks: Mapping[ObjectVersion, Lock]
     is_complete: bool
-    """Whether the attempt listed everything at the place."""
+    """True if the attempt's listing covered the whole target, and was not truncated."""
     is_readable: bool
-    """Whether reading the locks is enough to tell that another attempt would remove nothing."""
+    """True if the locks can be read from the store and explain every failure, so polling them can replace a retry."""
 
     def describe(self) -> str:
-        """Name the lock that lasts longest. The key comes last, since a long message is cut."""
+        """Return a message for the operator about the lock that lasts longest.
+
+        The object's key comes last, because long messages are truncated.
+        """
         found = max(self.locks, key=lambda each: self.locks[each].until_s)
         lock = self.locks[found]
         text = f"the object is under {lock.kind}"
@@ -63,66 +73,73 @@ class LockedContents:
         if lock == UNKNOWN_LOCK:
             text += "; to see until when, allow s3:GetObjectRetention and s3:GetObjectLegalHold"
         if not self.is_complete:
-            text += "; the objects beyond objects_max wait, too"
+            text += "; the objects after the first objects_max are not deleted until then either"
         return f"{text} (key {found.key!r})"
 
 
 @dataclass(slots=True)
 class _Wait:
+    """The cached state of a cleanup that is waiting for object locks to end."""
+
     contents: LockedContents
     began_s: float
     polled_s: float
-    is_told: bool = False
-    """Whether an observation has answered "not yet" since the last refusal."""
+    has_raised_not_yet: bool = False
+    """True if an observation has raised `NotYet` since the store last refused the deletion."""
 
 
 class Locks:
-    """The places of one store that wait for locks."""
+    """Tracks the cleanups in one S3 store that are waiting for a retention period or hold to end."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._waits: OrderedDict[Place, _Wait] = OrderedDict()
-        """In the order of their last polls."""
+        """The waiting cleanups by their S3 location, with the least recently polled first."""
         self._lock_count = 0
 
-    async def read(
+    async def read_locks(
         self, bucket: str, named: Collection[ObjectVersion], suspected: Collection[ObjectVersion], timeout_s: float
     ) -> dict[ObjectVersion, Lock | None]:
-        """Read the locks of versions, until the timeout or until one of `suspected` shows none."""
+        """Read the retention or hold of each object version concurrently, and return the results that arrived in time.
+
+        `named` are the versions for which the store has reported a lock, and `suspected` are those that may have one.
+        Reading stops at the timeout, or as soon as a suspected version turns out to have no readable lock.
+        """
         locks: dict[ObjectVersion, Lock | None] = {}
         waiting = [*named, *suspected]
 
-        async def work() -> None:
+        async def read_waiting_locks() -> None:
             while waiting:
                 found = waiting.pop()
-                locks[found] = await self._store.lock_of(bucket, found)
+                locks[found] = await self._store.get_lock(bucket, found)
                 if locks[found] is None and found in suspected:
                     waiting.clear()
 
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as workers:
                 for _ in range(min(READS_IN_FLIGHT_MAX, len(waiting))):
-                    workers.create_task(work())
+                    workers.create_task(read_waiting_locks())
         return locks
 
-    def remember(self, place: Place, contents: LockedContents) -> float:
-        """Record a refusal. Return the seconds until the place should be observed again."""
+    def cache_locks(self, place: Place, contents: LockedContents) -> float:
+        """Cache the locks that blocked a deletion, and return the seconds until the target should be observed again."""
         now_s = monotonic()
         began_s = self._waits[place].began_s if place in self._waits else now_s
         self.forget(place)
-        self._forget_abandoned()
+        self._evict_abandoned_waits()
         if self._lock_count + len(contents.locks) > REMEMBERED_MAX:
-            return self._delay_s(contents.locks.values(), POLL_S_MAX)
+            return self._compute_poll_delay_s(contents.locks.values(), POLL_S_MAX)
         self._waits[place] = _Wait(contents, began_s, polled_s=now_s)
         self._lock_count += len(contents.locks)
-        return AGAIN_S_MIN  # only an observation can answer "not yet"
+        return AGAIN_S_MIN  # the delay is short, because only the next observation can raise `NotYet`
 
     def forget(self, place: Place) -> None:
+        """Remove the cached locks of a target, if there are any."""
         if (wait := self._waits.pop(place, None)) is not None:
             self._lock_count -= len(wait.contents.locks)
 
     async def raise_if_locked(self, place: Place, identity: str) -> None:
-        """Raise `NotYet` if the deletion of these contents was refused, and would be refused again."""
+        """Raise `NotYet` if locks blocked the last deletion of this unchanged target, and would block it again."""
         wait = self._waits.get(place)
         if wait is None or wait.contents.identity != identity:
             return
@@ -130,32 +147,36 @@ class Locks:
         self._waits.move_to_end(place)
         contents = wait.contents
         suspected = contents.locks if contents.is_readable else {}
-        answers = await self.read(place.bucket, (), suspected, SHARED_WAIT_S)
+        answers = await self.read_locks(place.bucket, (), suspected, SHARED_WAIT_S)
         confirmed = {found: lock for found, lock in answers.items() if lock is not None}
         if len(confirmed) < len(answers):
-            return
-        if wait.is_told and len(confirmed) < len(contents.locks):
-            return
-        wait.is_told = True
+            return  # a lock may have ended
+        if wait.has_raised_not_yet and len(confirmed) < len(contents.locks):
+            return  # some locks could not be read, so a deletion has to test them
+        wait.has_raised_not_yet = True
         contents = replace(contents, locks={**contents.locks, **confirmed})
-        delay_s = self._delay_s(contents.locks.values(), wait.polled_s - wait.began_s)
+        delay_s = self._compute_poll_delay_s(contents.locks.values(), wait.polled_s - wait.began_s)
         all_have_dates = all(isfinite(each.until_s) for each in contents.locks.values())
         if all_have_dates:
             raise TimedWait(contents.describe(), again_in_s=delay_s)
         raise NotYet(contents.describe(), again_in_s=delay_s)
 
-    def _delay_s(self, locks: Collection[Lock], waited_s: float) -> float:
-        """The time until the next poll: not before any lock can end, and not after all have ended."""
+    def _compute_poll_delay_s(self, locks: Collection[Lock], waited_s: float) -> float:
+        """Return the seconds until the locks should be polled again.
+
+        The delay grows with the time waited so far. It is extended if no lock can end earlier, and shortened if all
+        locks expire earlier.
+        """
         now_s = self._store.now_s()
         delay_s = min(max(waited_s, POLL_S_MIN), POLL_S_MAX)
         if all(each.is_irrevocable for each in locks):
             delay_s = max(delay_s, min(each.until_s for each in locks) - now_s)
         left_s = max(each.until_s for each in locks) - now_s
-        if left_s > -POLL_S_MIN:  # a date that is long past must not cause a poll every second
+        if left_s > -POLL_S_MIN:  # an expiry date that is long past would otherwise cause a poll every second
             delay_s = min(delay_s, left_s)
         return min(max(delay_s, AGAIN_S_MIN), AGAIN_S_MAX)
 
-    def _forget_abandoned(self) -> None:
+    def _evict_abandoned_waits(self) -> None:
         while self._waits:
             place, wait = next(iter(self._waits.items()))
             if monotonic() - wait.polled_s < ABANDONED_S:

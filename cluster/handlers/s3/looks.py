@@ -1,13 +1,15 @@
-"""Finds out what is at a place with few lists, which are the requests that cost most.
+"""Finds the objects and uploads that a cleanup would delete, with as few listing requests as possible.
 
-The places of a batch share pages of objects and one search for unfinished uploads. The second look at a single object
-may be a `HEAD`. These are only shortcuts: what they do not settle gets lists of its own.
+Listings are the most expensive S3 requests. Each *place* (the object, prefix or upload that a cleanup names) is
+inspected twice: before the claim, and again before the deletion. Two optimizations save requests. The places of a batch
+share pages of objects and one listing of unfinished uploads. And the second inspection of a single object may be a
+`HEAD`. If an optimization gives no definite result, the place is listed separately.
 
 Invariants:
 
-- The identity of what is found does not depend on the kind of look.
-- A shared page confirms no absence (I13), and serves no place that its end may have cut.
-- What is shared was requested after the batch had formed, and serves no other batch.
+- The identity of a place's contents does not depend on which requests found them.
+- A shared page never proves that an object is absent (I13), and is not used for a place that may extend past its end.
+- Shared pages are requested after the batch has formed, and are never reused for another batch.
 
 Must not know: botocore, claims. Runs on one event loop.
 """
@@ -31,58 +33,84 @@ from garbagetruck.cluster.handlers.s3.removal import Contents
 from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
 
 FIRST_ENTRIES_PER_PLACE = 4
-"""The size of a batch's first page, which is enough for neighbours."""
+"""The number of entries per target that a batch's first shared listing requests.
+
+It is enough if the keys are adjacent.
+"""
 ENTRIES_PER_PLACE_MAX = 100
-"""A page is poor if it has more for each further place that it serves: their own lists would be faster."""
+"""The number of listed entries that costs about as much as one separate listing request.
+
+A shared page counts as wasteful if it has more entries than this for each request that it saves.
+"""
 POOR_PAGES_MAX = 2
+"""The number of wasteful shared pages after which the remaining targets of a batch are listed separately."""
 REMEMBERED_MAX = 4_096
-"""Objects that await their second look. The oldest is forgotten, and then listed again."""
+"""The maximum number of objects that are cached between their observation and their deletion.
+
+When the cache is full, the oldest object is evicted, and has to be listed again before its deletion.
+"""
 
 
 @dataclass(slots=True)
-class Shared:
-    """What shortcuts have shown of the places of one batch."""
+class Prefetched:
+    """The objects and uploads that shared listings and `HEAD` requests have found for a batch of cleanups."""
 
     found: dict[Place, list[ObjectVersion]] = field(default_factory=dict)
     uploads: dict[Place, list[Upload]] = field(default_factory=dict)
     put_off: StoreError | None = None
+    """The throttling error that a request of this batch received, if any. It postpones the whole batch."""
     began_s: float = field(default_factory=time.monotonic)
 
 
 class Looks:
-    """The looks at one store."""
+    """Lists the objects and unfinished uploads that cleanups would delete in one S3 store."""
 
     def __init__(self, store: Store, options: S3Options) -> None:
         self._store = store
         self._options = options
-        self._limit = max(options.objects_max, 2 if options.fence == "version" else 1)  # the latest version goes last
+        # A key's latest version is deleted last, so a listing of versions needs room for an older version, too.
+        limit_min = 2 if options.fence == "version" else 1
+        self._limit = max(options.objects_max, limit_min)
         self._remembered: dict[Place, ObjectVersion] = {}
         self._paused_until_s: dict[tuple[object, str], float] = {}
 
-    async def first(self, parameters: Mapping[str, str], shared: Shared) -> Contents:
-        """The objects and uploads at a place, up to `objects_max` of each. Raises `StoreError`."""
+    async def list_before_claim(self, parameters: Mapping[str, str], shared: Prefetched) -> Contents:
+        """Return the objects and uploads that a cleanup would delete, up to `objects_max` of each.
+
+        Raise `StoreError` if a request fails.
+        """
         place = locate(parameters, self._options.buckets)
-        contents = await self._list(place, shared, confirm=True)
+        contents = await self._list_contents(place, shared, confirm=True)
         is_single = len(contents.found) == 1 and contents.is_complete and not place.is_prefix
-        if is_single and self._store.head_can_tell(contents.found[0], shared.began_s):
+        if is_single and self._store.can_detect_change_with_head(contents.found[0], shared.began_s):
             self._remembered[place] = contents.found[0]
             if len(self._remembered) > REMEMBERED_MAX:
                 del self._remembered[next(iter(self._remembered))]
         return contents
 
-    async def second(self, parameters: Mapping[str, str], shared: Shared, identity: str) -> Contents:
-        """As `first`, which has found `identity`. A shortcut can only show that nothing has changed."""
-        place, confirm = locate(parameters, self._options.buckets), identity != ABSENT  # `first` has confirmed that
+    async def list_before_deletion(self, parameters: Mapping[str, str], shared: Prefetched, identity: str) -> Contents:
+        """List a cleanup's objects and uploads again, just before they are deleted.
+
+        `identity` is what `list_before_claim` found. A prefetched result is trusted only if it matches that identity.
+        Otherwise the target is listed separately.
+        """
+        place = locate(parameters, self._options.buckets)
+        confirm = identity != ABSENT  # if the target was absent, the listing before the claim has confirmed it
         seen = self._remembered.pop(place, None)
-        if seen and place not in shared.found and await self._try(shared, self._store.is_unchanged, place.bucket, seen):
-            shared.found[place] = [seen]
-        contents = await self._list(place, shared, confirm=confirm)
+        if seen and place not in shared.found:
+            is_unchanged = await self._try_optional_request(shared, self._store.is_unchanged, place.bucket, seen)
+            if is_unchanged:
+                shared.found[place] = [seen]
+        contents = await self._list_contents(place, shared, confirm=confirm)
         if contents.identity != identity and (place in shared.found or place in shared.uploads):
-            return await self._list(place, Shared(), confirm=confirm)
+            return await self._list_contents(place, Prefetched(), confirm=confirm)
         return contents
 
-    async def _list(self, place: Place, shared: Shared, *, confirm: bool) -> Contents:
-        """List what is not shared. With `confirm`, a list without objects is followed by a look of another kind."""
+    async def _list_contents(self, place: Place, shared: Prefetched, *, confirm: bool) -> Contents:
+        """Return a target's objects and uploads, listing whatever has not been prefetched.
+
+        With `confirm`, an empty listing is double-checked with a different kind of request.
+        """
         store = self._store
         bucket = place.bucket
         key = place.key
@@ -91,27 +119,35 @@ class Looks:
             raise shared.put_off
         if place.upload_id:
             wanted = Upload(key, place.upload_id)
-            return Contents(place, (), (wanted,) if await store.has_upload(bucket, wanted) else (), is_complete=True)
+            existing = (wanted,) if await store.has_upload(bucket, wanted) else ()
+            return Contents(place, (), existing, is_complete=True)
         found = shared.found.get(place)
         more = False
         if found is None or (confirm and not found):
-            found, more = await (store.below if place.is_prefix else store.of_key)(bucket, key, limit, confirm=confirm)
+            find_objects = store.find_under_prefix if place.is_prefix else store.find_by_key
+            found, more = await find_objects(bucket, key, limit, confirm=confirm)
         uploads = shared.uploads.get(place, [])
         more_uploads = False
         if self._options.uploads and place not in shared.uploads:
-            unfinished = store.uploads_below if place.is_prefix else store.uploads
+            unfinished = store.find_uploads_under_prefix if place.is_prefix else store.uploads
             uploads, more_uploads = await unfinished(bucket, key, limit)
-        own_uploads = tuple(each for each in uploads if place.holds(each.key))
-        is_complete = not more and not (more_uploads and len(own_uploads) == len(uploads))
+        own_uploads = tuple(each for each in uploads if place.contains_key(each.key))
+        may_have_more_uploads = more_uploads and len(own_uploads) == len(uploads)
+        is_complete = not more and not may_have_more_uploads
         return Contents(place, tuple(found), own_uploads, is_complete=is_complete)
 
-    async def share(self, batch: Iterable[Mapping[str, str]], wait_s: float, *, is_first: bool) -> Shared:
-        """List together what lies below one of the operator's prefixes, above which the account may not list."""
-        shared = Shared()
+    async def prefetch_batch(self, batch: Iterable[Mapping[str, str]], wait_s: float, *, is_first: bool) -> Prefetched:
+        """List the targets of a batch of cleanups with shared requests, for at most `wait_s` seconds.
+
+        The targets are grouped by configured prefix, because the account may not be allowed to list above those
+        prefixes.
+        """
+        shared = Prefetched()
         groups = defaultdict[tuple[str, str], list[Place]](list)
         for parameters in batch:
-            with suppress(InvalidParametersError):  # its own look tells of that
-                if not (place := locate(parameters, self._options.buckets)).upload_id:
+            with suppress(InvalidParametersError):  # the error is reported later, when this cleanup is listed
+                place = locate(parameters, self._options.buckets)
+                if not place.upload_id:
                     allowed = next(filter(place.key.startswith, self._options.buckets[place.bucket]), "")
                     groups[place.bucket, allowed].append(place)
 
@@ -119,44 +155,66 @@ class Looks:
         for (bucket, _), places in groups.items():
             places.sort(key=lambda each: each.key)
             prefix = common_prefix([each.key for each in places])
-            lists.append(self._try(shared, self._read_pages, bucket, prefix, places, shared))
-            is_exact = is_first and not self._store.lists_uploads_by_prefix(bucket)  # or an upload could be forgotten
-            searched = [each for each in places if each.is_prefix or not is_exact]
+            lists.append(self._try_optional_request(shared, self._prefetch_objects, bucket, prefix, places, shared))
+            # If the store cannot list uploads by prefix, a shared listing may miss some. Before the claim, the uploads
+            # of each single key are then listed separately.
+            needs_exact_keys = is_first and not self._store.lists_uploads_by_prefix(bucket)
+            searched = [each for each in places if each.is_prefix or not needs_exact_keys]
             if self._options.uploads and len(searched) > 1:
-                lists.append(self._try(shared, self._search_uploads, bucket, prefix, searched, shared))
-        with suppress(TimeoutError):  # what is shown until then, or until a malformed answer, counts
+                lists.append(
+                    self._try_optional_request(shared, self._prefetch_uploads, bucket, prefix, searched, shared)
+                )
+        with suppress(TimeoutError):  # results that arrived before a timeout or a malformed response are still used
             await asyncio.wait_for(asyncio.gather(*lists, return_exceptions=True), wait_s)
         return shared
 
-    async def _read_pages(self, bucket: str, prefix: str, places: list[Place], shared: Shared) -> None:
-        """Each page begins at the first place that no page has reached, and so skips what lies between."""
+    async def _prefetch_objects(self, bucket: str, prefix: str, places: list[Place], shared: Prefetched) -> None:
+        """List the objects of several targets, sorted by key, with shared pages, and record them in `shared`.
+
+        Each page starts at the first target that earlier pages did not cover, which skips the unrelated keys in
+        between.
+        """
         size = FIRST_ENTRIES_PER_PLACE * len(places)
         poor_pages = 0
         while len(places) > 1 and poor_pages < POOR_PAGES_MAX:
             entries, more = await self._store.page(bucket, prefix, places[0].key, size)
             end = entries[-1].key if entries else ""
-            reached = [each for each in places if not more or (each.key < end and not each.holds(end))]
+            reached = [each for each in places if not more or (each.key < end and not each.contains_key(end))]
             for place in reached:
-                found = _held_by(place, entries)
-                if len(found) < self._limit and self._store.page_shows(place, prefix, found, is_cut=more):
+                found = _select_entries_for(place, entries)
+                if len(found) < self._limit and self._store.is_page_sufficient(place, prefix, found, is_cut=more):
                     shared.found[place] = found
             served = sum(each in shared.found for each in reached)
-            poor_pages += (served - 1) * ENTRIES_PER_PLACE_MAX < len(entries)
+            saved_requests = served - 1
+            if len(entries) > saved_requests * ENTRIES_PER_PLACE_MAX:
+                poor_pages += 1
             places = places[max(len(reached), 1) :]
             size = ENTRIES_PER_PLACE_MAX * len(places)
 
-    async def _search_uploads(self, bucket: str, prefix: str, places: list[Place], shared: Shared) -> None:
+    async def _prefetch_uploads(self, bucket: str, prefix: str, places: list[Place], shared: Prefetched) -> None:
+        """List the unfinished uploads of several targets together. Record them in `shared` unless truncated."""
         store = self._store
         limit = ENTRIES_PER_PLACE_MAX * len(places)
-        search, prefix = (store.uploads, "") if store.is_minio else (store.uploads_below, prefix)
-        uploads, more = await search(bucket, prefix, limit)
+        if store.is_minio:  # MinIO cannot list uploads by prefix
+            uploads, more = await store.uploads(bucket, "", limit)
+        else:
+            uploads, more = await store.find_uploads_under_prefix(bucket, prefix, limit)
         uploads.sort()
+        if more:
+            return
         for place in places:
-            if not more and len(own := _held_by(place, uploads)) < self._limit:
+            own = _select_entries_for(place, uploads)
+            if len(own) < self._limit:
                 shared.uploads[place] = own
 
-    async def _try(self, shared: Shared, shortcut: Callable[..., Awaitable[object]], bucket: str, *more: Any) -> object:
-        """None if it fails, and for `PAUSE_S` after that. A request to slow down puts the whole batch off."""
+    async def _try_optional_request(
+        self, shared: Prefetched, shortcut: Callable[..., Awaitable[object]], bucket: str, *more: Any
+    ) -> object:
+        """Run an optional request that can save listings. Return its result, or None if it fails or is skipped.
+
+        After a failure, that kind of request is skipped in this bucket for `PAUSE_S`. A throttling error postpones the
+        whole batch instead.
+        """
         if shared.put_off is None and time.monotonic() >= self._paused_until_s.get((shortcut, bucket), 0.0):
             try:
                 return await shortcut(bucket, *more)
@@ -168,7 +226,7 @@ class Looks:
         return None
 
 
-def _held_by(place: Place, entries: list[Any]) -> list[Any]:
-    """A place's objects or uploads, out of many in key order."""
+def _select_entries_for(place: Place, entries: list[Any]) -> list[Any]:
+    """Return the objects or uploads that belong to one key or prefix. `entries` must be sorted by key."""
     start = bisect_left(entries, place.key, key=lambda each: each.key)
-    return list(takewhile(lambda each: place.holds(each.key), entries[start:]))
+    return list(takewhile(lambda each: place.contains_key(each.key), entries[start:]))

@@ -1,13 +1,14 @@
-"""Reads an `s3` handler's options and a client's parameters, without I/O.
+"""Parses and validates an `s3` handler's options and a cleanup's parameters, without I/O.
 
-The parameters `bucket`, `key`, `prefix` and `upload_id` name a place, whose canonical target is
-`s3:/store/bucket/segment/segment`.
+The parameters `bucket`, `key`, `prefix` and `upload_id` identify a *place*: an object, a prefix or an unfinished
+upload. The canonical target of a place is `s3:/store/bucket/segment/segment`.
 
 Invariants:
 
-- A place lies strictly below a prefix that the operator named. A client's prefix is not empty, and ends with a slash.
+- A place lies strictly below a prefix that the operator configured. A client's prefix is not empty, and ends with a
+  slash.
 - No segment is empty, `.` or `..`, so no server, proxy or gateway can mistake one key for another.
-- The operator has to choose a fence.
+- The `fence` option has no default, so the operator has to choose one.
 - No error and no `repr` contains a credential.
 
 Must not know: requests.
@@ -42,7 +43,7 @@ OBJECTS_MAX = 10_000
 CREDENTIAL_BYTES_MAX = 4_096
 
 EVERY_KEY = "*"
-"""As a prefix, this allows the whole bucket."""
+"""The wildcard that, in a bucket's list of prefixes, allows deletions anywhere in the bucket."""
 
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9._-]{1,61}[a-z0-9]", re.ASCII)
 _AWS = re.compile(r"s3(?:-fips)?(?:\.dualstack)?(?:[.-][a-z]{2}(?:-[a-z]+)+-[0-9]+)?\.amazonaws\.com(?:\.cn)?")
@@ -67,36 +68,51 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """The options of an `s3` handler."""
 
     buckets: dict[str, list[str]]
-    """By bucket, the prefixes below which objects may be removed. Each ends with a slash, or is `*`."""
+    """For each bucket, the key prefixes under which objects may be deleted.
+
+    Each prefix ends with a slash, or is `*`.
+    """
     fence: Fence
-    """What a deletion is bound to: the version's id, Google's generation, the object's ETag, or nothing."""
+    """The condition that keeps a late deletion from removing a newer object.
+
+    It is the object's version id, its Google generation, its ETag, or no condition at all.
+    """
     credentials: CredentialOptions | None = None
-    """Required unless `ambient_credentials` is set."""
+    """The access keys that sign requests. Required unless `ambient_credentials` is set."""
     ambient_credentials: bool = False
-    """Whether to use the host's credentials, found as AWS's own tools find them."""
+    """Whether to use the host's credentials, found through AWS's default credential chain."""
     endpoint_url: str = ""
-    """`https://HOST[:PORT]`, or `http://`; without it, AWS's for the region."""
+    """The store's URL, as `https://HOST[:PORT]` or `http://HOST[:PORT]`.
+
+    The default is the AWS endpoint for `region`.
+    """
     region: str = "us-east-1"
     path_style: bool = True
-    """Whether the bucket is part of the path, rather than of the host name."""
+    """Whether requests put the bucket name in the URL's path instead of in the host name."""
     tls_authority: str = ""
-    """PEM file of the authorities that sign the endpoint's certificate; by default the system's."""
+    """A PEM file with the CA certificates that verify the endpoint. By default, the system's CAs are used."""
     insecure_plaintext: bool = False
-    """Whether `http://` may lead to another machine."""
+    """Whether an `http://` endpoint on another machine is allowed."""
     store: str = ""
-    """What the store is called in targets; by default as the handler. Handlers of one store share a name."""
+    """The store's name in cleanup targets. The default is the handler's name.
+
+    Handlers that use the same store must use the same name.
+    """
     uploads: bool = True
-    """Whether to look for unfinished uploads, too. Turn it off for stores that cannot list them."""
+    """Whether cleanups also abort unfinished multipart uploads. Turn this off for stores that cannot list them."""
     probe_object: bool = False
-    """Whether an empty object may be written and deleted, to learn whether the store heeds `If-Match`."""
+    """Whether the handler may write and delete an empty object, to test whether the store enforces `If-Match`."""
     objects_max: int = 1_000
-    """Objects, and as many uploads, that one attempt removes below a prefix; the next attempt goes on."""
+    """The maximum number of objects, and of uploads, that one attempt removes under a prefix.
+
+    The next attempt continues with the rest.
+    """
     connect_timeout: str = "5s"
     answer_timeout: str = "10s"
 
 
 def read_s3_options(handler: str, options: Mapping[str, object]) -> S3Options:
-    """Read and check the options. Performs no I/O. Raises `HandlerSettingsError`."""
+    """Parse and validate an `s3` handler's options, without I/O. Raise `HandlerSettingsError` if they are invalid."""
     read = read_options(handler, options, S3Options)
     refuse_empty_secret(handler, options, "tls_authority")
     _check_endpoint(handler, read)
@@ -113,8 +129,11 @@ def read_s3_options(handler: str, options: Mapping[str, object]) -> S3Options:
     return read
 
 
-def stores_of(handler: str, options: S3Options) -> tuple[Store, ...]:
-    """One for each bucket. All of AWS's endpoints for a region lead to the same buckets."""
+def describe_stores(handler: str, options: S3Options) -> tuple[Store, ...]:
+    """Return one `Store` description for each configured bucket.
+
+    All AWS endpoints of a region serve the same buckets, so they are normalized to one host name.
+    """
     server = place_of_url(options.endpoint_url) if options.endpoint_url else ""
     if not server or _AWS.fullmatch(server):
         server = f"s3.{options.region}.amazonaws.com"
@@ -134,8 +153,9 @@ def _check_endpoint(handler: str, options: S3Options) -> None:
         return
     parts = split_url(handler, "endpoint_url", options.endpoint_url, remedy)
     if parts.username is not None or parts.path not in ("", "/") or parts.query or parts.fragment:
-        raise HandlerSettingsError(handler, "endpoint_url", "holds more than a host and a port", remedy)
-    if parts.scheme == "http" and not options.insecure_plaintext and not is_loopback(parts.hostname or ""):
+        raise HandlerSettingsError(handler, "endpoint_url", "contains more than a host and a port", remedy)
+    is_plaintext_without_consent = parts.scheme == "http" and not options.insecure_plaintext
+    if is_plaintext_without_consent and not is_loopback(parts.hostname or ""):
         problem = "connects to another machine without TLS"
         raise HandlerSettingsError(handler, "endpoint_url", problem, "write https://, or insecure_plaintext = true")
 
@@ -161,7 +181,8 @@ def _check_buckets(handler: str, buckets: Mapping[str, list[str]]) -> None:
 
 
 def _check_credentials(handler: str, options: S3Options) -> None:
-    if (options.credentials is None) is not options.ambient_credentials:
+    has_explicit_credentials = options.credentials is not None
+    if has_explicit_credentials == options.ambient_credentials:  # exactly one of the two must be set
         remedy = "give access_key_id and secret_access_key there, or ambient_credentials = true"
         raise HandlerSettingsError(handler, "credentials", "are missing, or given twice", remedy)
     if options.credentials is None:
@@ -172,7 +193,7 @@ def _check_credentials(handler: str, options: S3Options) -> None:
             continue
         if len(value) > CREDENTIAL_BYTES_MAX or not _CREDENTIAL.fullmatch(value):
             remedy = f"use 1 to {CREDENTIAL_BYTES_MAX} printable ASCII characters"
-            raise HandlerSettingsError(handler, f"credentials.{option}", "cannot be a credential", remedy)
+            raise HandlerSettingsError(handler, f"credentials.{option}", "is not a valid credential", remedy)
 
 
 # -- A client's parameters ---------------------------------------------------------------------------------------------
@@ -182,16 +203,19 @@ KEY_BYTES_MAX = 1_024
 UPLOAD_ID_BYTES_MAX = 512
 
 _UPLOADS = "%2Fupload"
-"""A segment of targets that no key can have, since a slash is never part of a segment."""
+"""The target segment that separates an upload's id from its key.
+
+No key can produce this segment, because it is an encoded slash followed by text, and keys are split at slashes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """An object, everything below a prefix, or one unfinished upload."""
+    """The S3 location that a cleanup deletes: one object, everything under a prefix, or one unfinished upload."""
 
     bucket: str
     key: str
-    """Of the object or the upload; for a prefix, the prefix with its slash."""
+    """The key of the object or upload, or the prefix including its trailing slash."""
     upload_id: str = ""
 
     @property
@@ -200,15 +224,18 @@ class Place:
 
     @property
     def parent(self) -> str:
-        """The prefix one segment above. It is one of the operator's prefixes, or lies below one."""
+        """The prefix one path segment above this key. It equals a configured prefix, or lies under one."""
         return self.key[: self.key.rfind("/", 0, -1) + 1]
 
-    def holds(self, key: str) -> bool:
-        """Whether this is the key, or lies below the prefix."""
+    def contains_key(self, key: str) -> bool:
+        """Return True if `key` equals this object's key, or starts with this prefix."""
         return key.startswith(self.key) if self.is_prefix else key == self.key
 
     def target(self, store: str) -> str:
-        """The canonical target. An object and what lies below its name as if it were a folder overlap."""
+        """Return the canonical target string, `s3:/store/bucket/key`.
+
+        The object `a` and the prefix `a/` get the same target, so the object overlaps everything under the prefix.
+        """
         segments = [quote(each, safe="") for each in self.key.rstrip("/").split("/")]
         if self.upload_id:
             segments += [_UPLOADS, quote(self.upload_id, safe="").replace(".", "%2E")]
@@ -216,22 +243,27 @@ class Place:
 
 
 def locate(parameters: Mapping[str, str], buckets: Mapping[str, Sequence[str]]) -> Place:
-    """Find the place that the parameters name. `buckets` is not empty. Raises `InvalidParametersError`."""
+    """Validate a cleanup's parameters, and return the object, prefix or upload that they identify.
+
+    `buckets` must not be empty. Raise `InvalidParametersError` if the parameters are invalid.
+    """
     check_keys(parameters, ("bucket", "key", "prefix", "upload_id"), "give `bucket`, and `key` or `prefix`")
-    bucket = _bucket(parameters, buckets)
+    bucket = _choose_bucket(parameters, buckets)
     if ("key" in parameters) == ("prefix" in parameters):
         raise InvalidParametersError("", "must name exactly one object or prefix", "give either `key` or `prefix`")
     name = "key" if "key" in parameters else "prefix"
     given = parameters[name]
-    plain = _checked(name, given)
-    place = Place(bucket, f"{plain}/" if name == "prefix" else plain, _upload_id(parameters, name))
-    if not any(_lies_below(place.key, prefix) for prefix in buckets[bucket]):
+    plain = _validate_key_or_prefix(name, given)
+    key = f"{plain}/" if name == "prefix" else plain
+    place = Place(bucket, key, _validate_upload_id(parameters, name))
+    if not any(_is_under_prefix(place.key, prefix) for prefix in buckets[bucket]):
         known = ", ".join(buckets[bucket])
         raise InvalidParametersError(name, "lies outside the handler's prefixes", f"name something below {known}")
     return place
 
 
-def _bucket(parameters: Mapping[str, str], buckets: Mapping[str, Sequence[str]]) -> str:
+def _choose_bucket(parameters: Mapping[str, str], buckets: Mapping[str, Sequence[str]]) -> str:
+    """Return the bucket that the parameters name. The parameter is optional if only one bucket is configured."""
     if "bucket" not in parameters and len(buckets) == 1:
         return next(iter(buckets))
     bucket = parameters.get("bucket", "")
@@ -241,16 +273,16 @@ def _bucket(parameters: Mapping[str, str], buckets: Mapping[str, Sequence[str]])
     return bucket
 
 
-def _checked(name: str, given: str) -> str:
-    """The key, or the prefix without the slash at its end."""
+def _validate_key_or_prefix(name: str, given: str) -> str:
+    """Validate the `key` or `prefix` parameter, and return it without a prefix's trailing slash."""
     plain = given
     if name == "prefix":
         if not given.endswith("/"):
-            # `job-4` would be `job-42`, too.
+            # Without the slash, the prefix `job-4` would also match `job-42`.
             raise InvalidParametersError(name, "does not end with a slash", "write it as in tmp/job-42/")
         plain = given[:-1]
     if not plain:
-        raise InvalidParametersError(name, "is empty", "name what shall be removed, as in tmp/42")
+        raise InvalidParametersError(name, "is empty", "name what to delete, as in tmp/42")
     if CONTROL.search(plain):
         raise InvalidParametersError(name, "contains a control character", "use printable text")
     if "\\" in plain:
@@ -266,16 +298,16 @@ def _checked(name: str, given: str) -> str:
     return plain
 
 
-def _upload_id(parameters: Mapping[str, str], name: str) -> str:
+def _validate_upload_id(parameters: Mapping[str, str], name: str) -> str:
     upload_id = parameters.get("upload_id")
     if upload_id is None:
         return ""
     if name != "key":
         raise InvalidParametersError("upload_id", "can only be used with `key`", "give the key that is being uploaded")
     if not 1 <= len(upload_id.encode("utf-8", "surrogatepass")) <= UPLOAD_ID_BYTES_MAX or CONTROL.search(upload_id):
-        raise InvalidParametersError("upload_id", "cannot be an upload's id", "give what the store answered")
+        raise InvalidParametersError("upload_id", "is not a valid upload id", "give the id that the store returned")
     return upload_id
 
 
-def _lies_below(key: str, prefix: str) -> bool:
+def _is_under_prefix(key: str, prefix: str) -> bool:
     return prefix == EVERY_KEY or (key.startswith(prefix) and key != prefix)

@@ -1,14 +1,14 @@
-"""The deletions of one attempt: their order, which of them travel in batches, and what they come to.
+"""Runs the S3 deletions of one cleanup attempt: orders them, batches them, and turns their outcomes into a result.
 
 Invariants:
 
 - `may_proceed` is checked before each request (I8).
-- A key's latest version is deleted only after the store has confirmed that the older ones are gone.
-- A batch is only a shortcut. An object that it does not remove gets a request of its own, whose answer counts. Only a
-  request to slow down, or a refusal that names a lock, is final.
-- An attempt does not fail if locks are its only obstacle. No request bypasses a lock.
+- A key's latest version is deleted only after the store has confirmed that the older versions are gone.
+- A batch is only an optimization. An object that a batch fails to delete is retried with a single request, whose
+  response decides. There is no such retry after a throttling error, or after an error that reports a lock.
+- An attempt does not fail if object locks are its only obstacle. No request bypasses a lock.
 
-Must not know: botocore, how a place is listed.
+Must not know: botocore, how objects are listed.
 """
 
 import asyncio
@@ -29,30 +29,36 @@ from garbagetruck.cluster.handlers.services import AGAIN_S_MIN
 from garbagetruck.cluster.handlers.settings import UNFENCED
 
 REQUESTS_IN_FLIGHT_MAX = 8
-"""Of one attempt."""
+"""The maximum number of concurrent requests for one cleanup attempt."""
 RESERVE_SHARE = 0.25
-"""No deletion starts in this last part of an attempt's time, so that the attempt can still report its progress."""
+"""The final fraction of an attempt's time, which is reserved for reporting progress. No deletion starts in it."""
 BATCH_SHARE = 0.6
-"""A batch may take this part of the time that is left, so that single deletions can follow."""
-LOCKS_SHARE = 0.5
-"""Reading the locks of refused objects may take this part of the time that is left."""
+"""The timeout of a batch deletion, as a fraction of the attempt's remaining time.
 
-ThingT = TypeVar("ThingT")
+The rest of the time is kept for retries with single requests.
+"""
+LOCKS_SHARE = 0.5
+"""The timeout for reading the locks of undeletable objects, as a fraction of the attempt's remaining time."""
+
+ItemT = TypeVar("ItemT")
 
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """What was found at a place."""
+    """The objects and unfinished uploads that a listing found for one cleanup."""
 
     place: Place
     found: tuple[ObjectVersion, ...]
     uploads: tuple[Upload, ...]
     is_complete: bool
-    """Whether the listing is complete."""
+    """False if the listing was truncated, so that more objects or uploads may exist."""
 
     @property
     def identity(self) -> str:
-        """The text that a claim commits."""
+        """A summary and hash of the listed objects and uploads, or `ABSENT` if there are none.
+
+        The cleanup's claim records this text, so that a later change of the target can be detected.
+        """
         if not self.found and not self.uploads:
             return ABSENT
         lines = [f"o {each.key!r} {each.version_id} {each.etag} {each.size} {each.modified}" for each in self.found]
@@ -64,7 +70,7 @@ class Contents:
 
 
 class Removal:
-    """One attempt's deletions; `run` is called once."""
+    """Deletes the S3 objects and aborts the uploads of one cleanup attempt. Call `run` only once."""
 
     def __init__(self, store: Store, batches: Batches, locks: Locks, place: Place, call: CleanupCall) -> None:
         self._store = store
@@ -75,29 +81,32 @@ class Removal:
         self._reserve_s = call.remaining_s() * RESERVE_SHARE
         self._removed: set[ObjectVersion | Upload] = set()
         self._missing = 0
-        """Listed, and gone before their deletion."""
+        """The number of listed objects and uploads that were already gone when their deletion was requested."""
         self._stopped = False
         self._errors: list[tuple[ObjectVersion | Upload, StoreError]] = []
-        """The deletions and aborts that failed."""
+        """The failed deletions and aborts, as (object or upload, error)."""
         self._locked: dict[ObjectVersion, Lock] = {}
-        """The objects among them that are known to be locked."""
+        """The objects whose deletion failed and that are known to be under a retention or hold."""
         self._in_doubt: set[ObjectVersion | Upload] = set()
-        """Named in a request that may have deleted them, or may still do so."""
+        """The objects and uploads whose deletion is unconfirmed, but may have taken effect or may still do so."""
 
     async def run(self, listing: Contents, *, by_version: bool) -> CleanupResult:
-        """Remove what is listed."""
-        await self._for_each(listing.uploads, self._abort, REQUESTS_IN_FLIGHT_MAX)
+        """Abort the listed uploads and delete the listed objects, older versions first. Return the result."""
+        await self._run_concurrently(listing.uploads, self._abort_upload, REQUESTS_IN_FLIGHT_MAX)
         failed_aborts = len(self._errors)
-        await self._delete([each for each in listing.found if not each.is_latest])
-        # The latest version stays while an older one may be left, which would become the object's content again.
-        unfinished = {thing.key for thing, _ in self._errors[failed_aborts:]}
+        await self._delete_objects([each for each in listing.found if not each.is_latest])
+        # Keep a key's latest version while an older version may remain, or the older one would become current again.
+        unfinished = {item.key for item, _ in self._errors[failed_aborts:]}
         if by_version and not listing.is_complete and len(listing.found) > 1:
             unfinished.add(listing.found[-1].key)
-        await self._delete([each for each in listing.found if each.is_latest and each.key not in unfinished])
-        return await self._result(listing)
+        await self._delete_objects([each for each in listing.found if each.is_latest and each.key not in unfinished])
+        return await self._build_result(listing)
 
-    async def _delete(self, objects: Sequence[ObjectVersion]) -> None:
-        """Afterwards each is removed, missing or among the errors, unless the attempt has stopped."""
+    async def _delete_objects(self, objects: Sequence[ObjectVersion]) -> None:
+        """Delete the objects in batches where possible, and with single requests otherwise.
+
+        Each object ends up recorded as removed, missing or failed, unless the attempt has had to stop.
+        """
         fitting = [each for each in objects if fits_batch(each)]
         settled: set[ObjectVersion] = set()
 
@@ -106,103 +115,119 @@ class Removal:
             outcomes = await self._batches.delete(self._place, batch, self._may_proceed, timeout_s)
             for found, outcome in outcomes.items():
                 if isinstance(outcome, bool) or outcome.put_off or outcome.lock:
-                    self._count(found, outcome)
+                    self._record_outcome(found, outcome)
                     settled.add(found)
-                elif outcome.retryable and not outcome.is_refusal:  # the others were refused, or not understood
+                elif outcome.retryable and not outcome.is_refusal:
+                    # The store neither refused the request nor rejected it as invalid, so it may have deleted this.
                     self._in_doubt.add(found)
 
         batches = list(batched(fitting, OBJECTS_MAX))
-        with self._batches.room(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as at_once:
-            await self._for_each(batches, delete_batch, at_once)
+        with self._batches.reserve_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
+            await self._run_concurrently(batches, delete_batch, concurrency)
         left = [each for each in objects if each not in settled]
-        await self._for_each(left, self._delete_alone, REQUESTS_IN_FLIGHT_MAX)
+        await self._run_concurrently(left, self._delete_single_object, REQUESTS_IN_FLIGHT_MAX)
 
-    async def _delete_alone(self, found: ObjectVersion) -> None:
-        await self._store.wait_for_turn()
+    async def _delete_single_object(self, found: ObjectVersion) -> None:
+        await self._store.yield_to_event_loop()
         if not self._may_proceed():
             return
         try:
             removed = await self._store.delete(self._place.bucket, found)
         except StoreError as error:
-            self._count(found, error)
+            self._record_outcome(found, error)
         else:
-            self._count(found, removed or found in self._in_doubt)
+            self._record_outcome(found, removed or found in self._in_doubt)
 
-    async def _abort(self, upload: Upload) -> None:
+    async def _abort_upload(self, upload: Upload) -> None:
         try:
-            self._count(upload, await self._store.abort(self._place.bucket, upload))
+            self._record_outcome(upload, await self._store.abort_upload(self._place.bucket, upload))
         except StoreError as error:
-            self._count(upload, error)
+            self._record_outcome(upload, error)
 
-    async def _for_each(
-        self, things: Sequence[ThingT], request: Callable[[ThingT], Awaitable[None]], at_once: int
+    async def _run_concurrently(
+        self, items: Sequence[ItemT], request: Callable[[ItemT], Awaitable[None]], concurrency: int
     ) -> None:
-        """Make a request for each thing, but only while the attempt may still proceed."""
-        waiting = iter(things)
+        """Call `request` for each item, at most `concurrency` at a time.
 
-        async def work() -> None:
-            for thing in waiting:
+        Stop when the attempt may no longer proceed.
+        """
+        waiting = iter(items)
+
+        async def run_waiting_requests() -> None:
+            for item in waiting:
                 if not self._may_proceed():
                     return
-                await request(thing)
+                await request(item)
 
         async with asyncio.TaskGroup() as workers:
-            for _ in range(min(at_once, len(things))):
-                workers.create_task(work())
+            for _ in range(min(concurrency, len(items))):
+                workers.create_task(run_waiting_requests())
 
     def _may_proceed(self) -> bool:
+        """Return True if another deletion may start. Once this has returned False, it always does."""
         self._stopped = self._stopped or self._call.remaining_s() < self._reserve_s or not self._call.may_proceed()
         return not self._stopped
 
-    def _count(self, thing: ObjectVersion | Upload, outcome: bool | StoreError) -> None:
+    def _record_outcome(self, item: ObjectVersion | Upload, outcome: bool | StoreError) -> None:
+        """Record the outcome of one deletion or abort: True if removed, False if already gone, or the error."""
         if isinstance(outcome, StoreError):
-            self._errors.append((thing, outcome))
-            if outcome.lock and isinstance(thing, ObjectVersion):
-                self._locked[thing] = outcome.lock
-            self._stopped |= outcome.put_off
+            self._errors.append((item, outcome))
+            if outcome.lock and isinstance(item, ObjectVersion):
+                self._locked[item] = outcome.lock
+            if outcome.put_off:
+                self._stopped = True
             if outcome.may_have_acted:
-                self._in_doubt.add(thing)
+                self._in_doubt.add(item)
         elif outcome:
-            self._removed.add(thing)
+            self._removed.add(item)
         else:
             self._missing += 1
 
     @property
     def removed_bytes(self) -> int | None:
-        """What this attempt has freed. None after an abort, since parts are not listed, or an unanswered deletion."""
+        """The number of bytes that this attempt has freed, or None if that is unknown.
+
+        It is unknown if an upload was aborted (its parts are not listed), if a deletion has an unknown outcome, or if
+        the store may keep the data of deleted objects.
+        """
         sizes = [each.size for each in self._removed if isinstance(each, ObjectVersion)]
         refused = all(error.is_refusal or error.put_off for _, error in self._errors)
         is_answered = refused and self._in_doubt <= self._removed
-        frees = self._store.frees(self._place.bucket)
-        if len(sizes) < len(self._removed) or not is_answered or (sizes and frees is None):
+        frees = self._store.deletion_frees_space(self._place.bucket)
+        has_aborted_uploads = len(sizes) < len(self._removed)
+        if has_aborted_uploads or not is_answered or (sizes and frees is None):
             return None
         return sum(sizes) if frees else 0
 
-    async def _result(self, listing: Contents) -> CleanupResult:
-        """Sum up the deletions as the attempt's result."""
+    async def _build_result(self, listing: Contents) -> CleanupResult:
+        """Build the attempt's result from the recorded outcomes of its deletions."""
         progress = f"{len(self._removed)} of {len(listing.found) + len(listing.uploads)} were removed"
         more = self._stopped or not listing.is_complete
-        if more and (self._removed or self._missing) and all(error.of_target for _, error in self._errors):
+        has_progressed = self._removed or self._missing
+        if more and has_progressed and all(error.of_target for _, error in self._errors):
             return CleanupResult.goes_on(f"{progress}, and more are left")
         if self._errors:
-            return await self._wait_for_locks(listing, progress) or self._refused(progress)
+            return await self._build_result_if_locked(listing, progress) or self._build_error_result(progress)
         self._locks.forget(self._place)
         if more:
-            return CleanupResult.failed(f"{STOPPED}; {progress}", untouched=self._untouched)
+            return CleanupResult.failed(f"{STOPPED}; {progress}", untouched=self._has_deleted_nothing)
         had_data = listing.uploads or not all(each.is_marker for each in listing.found)
         return CleanupResult.done() if self._removed and had_data else CleanupResult.already_gone()
 
-    async def _wait_for_locks(self, listing: Contents, progress: str) -> CleanupResult | None:
-        """The result if locks explain the errors. None if anything else is known to be wrong."""
-        suspected = self._suspected_of_locks()
+    async def _build_result_if_locked(self, listing: Contents, progress: str) -> CleanupResult | None:
+        """If object locks explain the failed deletions, return a result that makes the cleanup wait for the locks.
+
+        Return None if no lock is found, or if some deletion is known to have failed for another reason.
+        """
+        suspected = self._find_possibly_locked_objects()
         if len(suspected) + len(self._locked) < len(self._errors):
             return None
         timeout_s = self._call.remaining_s() * LOCKS_SHARE
-        answers = await self._locks.read(self._place.bucket, self._locked, suspected, timeout_s)
+        answers = await self._locks.read_locks(self._place.bucket, self._locked, suspected, timeout_s)
         confirmed = {found: lock for found, lock in answers.items() if lock is not None}
         self._locked |= confirmed
         if denied := answers.keys() - self._locked.keys():
-            self._errors.sort(key=lambda each: each[0] not in denied)  # the failure names the first
+            self._errors.sort(key=lambda each: each[0] not in denied)  # the failure message quotes the first error
             return None
         if not self._locked:
             return None
@@ -214,34 +239,42 @@ class Removal:
         )
         if self._removed:
             return CleanupResult.goes_on(f"{progress}; {contents.describe()}")
-        again_in_s = self._locks.remember(self._place, contents)
+        again_in_s = self._locks.cache_locks(self._place, contents)
         return CleanupResult.accepted(
-            contents.describe(), again_in_s=again_in_s, put_off=not self._in_doubt, untouched=self._untouched
+            contents.describe(), again_in_s=again_in_s, put_off=not self._in_doubt, untouched=self._has_deleted_nothing
         )
 
-    def _suspected_of_locks(self) -> set[ObjectVersion]:
-        """The objects whose refusal leaves open whether they are locked."""
-        if self._store.is_minio:  # it names every lock
+    def _find_possibly_locked_objects(self) -> set[ObjectVersion]:
+        """Return the objects whose deletion was denied with an error that may or may not mean an object lock."""
+        if self._store.is_minio:  # MinIO always reports a lock explicitly
             return set()
-        refused = {thing for thing, error in self._errors if error.may_be_lock and not error.lock}
+        refused = {item for item, error in self._errors if error.may_be_lock and not error.lock}
         return {each for each in refused if isinstance(each, ObjectVersion)}
 
-    def _refused(self, progress: str) -> CleanupResult:
-        # A failure of the store decides before a request to slow down, and that before a failure of one object.
-        errors = [(thing.key, error) for thing, error in self._errors if thing not in self._locked]
+    def _build_error_result(self, progress: str) -> CleanupResult:
+        """Build the result of an attempt in which deletions failed, based on the most serious error.
+
+        A failure of the whole store ranks first, then throttling, and then a failure of a single object.
+        """
+        errors = [(item.key, error) for item, error in self._errors if item not in self._locked]
         key, worst = min(errors, key=lambda each: (each[1].of_target, each[1].put_off))
-        message = f"{progress}, {len(self._errors)} could not be: {worst} (key {key!r})"
+        message = f"{progress}, {len(self._errors)} could not be removed: {worst} (key {key!r})"
         again_in_s = max(error.again_in_s or 0.0 for _, error in self._errors) or None
         if worst.put_off:
-            again_in_s = again_in_s or (AGAIN_S_MIN if self._removed else None)
+            if again_in_s is None and self._removed:
+                again_in_s = AGAIN_S_MIN
             return CleanupResult.accepted(message, again_in_s=again_in_s, put_off=not (self._removed or self._in_doubt))
         retryable = any(error.retryable for _, error in self._errors)
         return CleanupResult.failed(
-            message, retryable=retryable, again_in_s=again_in_s, of_target=worst.of_target, untouched=self._untouched
+            message,
+            retryable=retryable,
+            again_in_s=again_in_s,
+            of_target=worst.of_target,
+            untouched=self._has_deleted_nothing,
         )
 
     @property
-    def _untouched(self) -> bool:
-        """Whether the store has refused every deletion that was sent."""
+    def _has_deleted_nothing(self) -> bool:
+        """True if this attempt has certainly deleted nothing, because the store refused all its deletions."""
         refused = all(error.is_refusal for _, error in self._errors)
         return refused and not (self._removed or self._missing or self._in_doubt)

@@ -1,13 +1,13 @@
-"""What is asked of an S3 store, and what its answers mean: list, delete, abort.
+"""The S3 operations that the handler uses (list, delete, abort), with workarounds for the quirks of particular stores.
 
 Invariants:
 
-- A list is whole, or says that more may follow. What is no list never passes for an empty one.
-- A list can lack an object. MinIO lists nothing below `a/` while an object `a` exists, and SeaweedFS lists `a` after
-  `a/b` and `a.b`. `of_key` and `below` add looks of another kind.
-- Something counts as deleted or gone only if the store says so of exactly that key and version (I13).
+- A listing is either complete or flagged as truncated. A response that is not a listing never counts as an empty one.
+- A listing can miss an object. MinIO lists nothing under `a/` while an object `a` exists, and SeaweedFS lists `a` after
+  `a/b` and `a.b`. `find_by_key` and `find_under_prefix` therefore double-check with other requests.
+- An object counts as deleted or gone only if the store reports that for exactly its key and version (I13).
 
-Must not know: botocore, claims, which things may be removed. Runs on one event loop.
+Must not know: botocore, claims, which objects may be removed. Runs on one event loop.
 """
 
 import asyncio
@@ -32,27 +32,39 @@ from garbagetruck.cluster.handlers.s3.errors import (
     StoreError,
     UnfencedError,
     parse_date_s,
-    refusal,
+    parse_error_response,
 )
 from garbagetruck.cluster.handlers.s3.options import Fence, Place
 
 PAGE_MAX = 1_000
-"""Entries in one page of a list: the most that AWS sends. Parsing a page blocks the loop."""
+"""The maximum number of entries requested per page of a listing.
+
+It is AWS's limit, and parsing a page blocks the loop.
+"""
 BUCKET_UPLOADS_MAX = 100_000
-"""Unfinished uploads of a bucket that are searched where the store cannot list them by prefix."""
+"""The maximum number of unfinished uploads to scan in a whole bucket, for stores that cannot list uploads by prefix."""
 SHARED_WAIT_S = 2.0
-"""How long attempts wait for a request that they share. Then each sends its own."""
+"""The timeout for a request that several cleanup attempts share. After it, each attempt sends a separate request."""
 SETTLED_S = 2.0
-"""An object of this age cannot be written again within the same second, even by a server whose clock lags a little."""
+"""The age from which an overwrite of an object is certain to change its modification time.
+
+That time has a resolution of one second, and the extra second allows for a server whose clock lags slightly.
+"""
 
 NULL_VERSION = "null"
-"""The id of what was written without versioning. The next such write has it, too. Every store takes it."""
+"""The version id of an object that was written without versioning.
 
-UNSPELLED = "\N{REPLACEMENT CHARACTER}"
-"""What a list that is not encoded has for a character that XML cannot hold. SeaweedFS encodes only lists of objects."""
+The next unversioned write reuses this id. Every store accepts it in requests.
+"""
+
+REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
+"""The character that a listing without URL encoding shows in place of a character that XML cannot represent.
+
+SeaweedFS URL-encodes only listings of objects, and not those of versions or uploads.
+"""
 
 _MINIO_HOST_ID = re.compile(r"[0-9a-f]{64}")
-"""Tells MinIO behind a proxy that replaces the header `Server`."""
+"""The format of MinIO's `x-amz-id-2` header. It identifies MinIO behind a proxy that replaces the `Server` header."""
 _GENERATION = re.compile(r"[1-9][0-9]*")
 _NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
 _MARKERS = {
@@ -61,22 +73,22 @@ _MARKERS = {
     "upload-id-marker": "NextUploadIdMarker",
     "version-id-marker": "NextVersionIdMarker",
 }
-"""The arguments that ask for a list's next page, and the fields of a page that give them."""
+"""Maps each pagination argument of a listing request to the response field that provides its next value."""
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectVersion:
-    """An object, or one of its versions."""
+    """An S3 object, or one version of an object."""
 
     key: str
     etag: str
     size: int
     modified: str
     version_id: str = ""
-    """Or Google's generation; empty where neither is looked at."""
+    """The S3 version id, or Google's generation number. Empty if the configured `fence` option uses neither."""
     is_latest: bool = True
     is_marker: bool = False
-    """Whether it is a delete marker."""
+    """True if this version is an S3 delete marker."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -88,197 +100,269 @@ class Upload:
 
 
 class UnlistedError(StoreError):
-    """The answer to a batch says nothing of this object."""
+    """The response to a batch deletion has no entry for this object."""
 
 
 @dataclass(slots=True)
 class _VersioningRequest:
-    """A request for a bucket's versioning that is under way."""
+    """An in-flight request for a bucket's versioning status, which concurrent callers share."""
 
     status: str | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Store:
-    """One store, with the fence that its deletions are bound to."""
+    """Lists and deletes objects in one S3 store. `fence` selects the condition that each deletion carries."""
 
     def __init__(self, connection: StoreConnection, fence: Fence) -> None:
         self._connection = connection
         self._fence = fence
-        self.wait_for_turn = connection.wait_for_turn
+        self.yield_to_event_loop = connection.yield_to_event_loop
         self._lists_by_prefix: set[str] = set()
-        """Buckets that were seen to list unfinished uploads by the beginning of their keys."""
+        """The buckets that are known to support listing unfinished uploads by key prefix."""
         self._is_seaweedfs = self.is_minio = self._is_google = self._is_amazon = False
-        """As the latest list has shown."""
+        """Which product the store is, as detected from the headers of the latest listing."""
         self._clock_ahead_s = math.nan
-        """The store's clock is at least this far ahead of `time.monotonic`."""
-        self._frees: dict[str, bool | None] = {}
-        """By bucket, as its answers to deletions have shown."""
+        """A lower bound of the store's clock minus `time.monotonic()`. NaN while the store's time is unknown."""
+        self._frees_space: dict[str, bool | None] = {}
+        """For each bucket, whether deletions free space, as inferred from the responses to earlier deletions."""
         self._versioning_requests: dict[str, _VersioningRequest] = {}
 
-    # -- looking ------------------------------------------------------------------------------------------------
+    # -- listing ------------------------------------------------------------------------------------------------
 
-    async def objects(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
-        """List objects with this prefix in key order. Also return whether there may be more than `limit`."""
+    async def list_objects(
+        self, bucket: str, prefix: str, limit: int, **start: str
+    ) -> tuple[list[ObjectVersion], bool]:
+        """List up to `limit` objects with this prefix, in key order. Return them, and whether there may be more."""
 
-        def read(page: Answer) -> list[ObjectVersion]:
-            return list(map(_generation if self._fence == "gcs" else _object, page.entries["Contents"]))
+        def parse_page(page: Answer) -> list[ObjectVersion]:
+            parse_entry = _parse_object_with_generation if self._fence == "gcs" else _parse_object
+            return [parse_entry(each) for each in page.entries["Contents"]]
 
-        return await self._listed("list_objects_v2", read, limit, bucket, prefix=prefix, **start)
+        return await self._collect_entries("list_objects_v2", parse_page, limit, bucket, prefix=prefix, **start)
 
-    async def objects_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
-        """As `objects`, also on SeaweedFS 4.18: it counts deletion markers towards a page, and ends at a short one."""
-        found, more = await self.objects(bucket, prefix, limit)
-        if more or not self._is_seaweedfs or not await self._may_have_markers(bucket):
+    async def _list_current_objects(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
+        """List up to `limit` objects with this prefix. Return them, and whether there may be more.
+
+        SeaweedFS 4.18 counts delete markers towards the page size, and ends the listing after a short page. If the
+        bucket may have delete markers, the objects are therefore taken from a listing of versions.
+        """
+        found, more = await self.list_objects(bucket, prefix, limit)
+        if more or not self._is_seaweedfs or not await self._may_have_delete_markers(bucket):
             return found, more
-        return await self._listed("list_object_versions", _current_objects, limit, bucket, prefix=prefix)
+        return await self._collect_entries("list_object_versions", _parse_current_objects, limit, bucket, prefix=prefix)
 
-    async def _may_have_markers(self, bucket: str) -> bool:
+    async def _may_have_delete_markers(self, bucket: str) -> bool:
         try:
-            return bool(await self._versioning(bucket))
+            return bool(await self._get_versioning_status(bucket))
         except StoreError as error:
-            if error.denied:  # only the fence by version needs this right
+            if error.denied:  # the account needs this permission only for `fence = "version"`
                 return False
             raise
 
-    async def versions(self, bucket: str, prefix: str, limit: int, **start: str) -> tuple[list[ObjectVersion], bool]:
-        """All versions of such objects, deletion markers included, and whether there may be more than `limit`."""
-        return await self._listed("list_object_versions", _all_versions, limit, bucket, prefix=prefix, **start)
+    async def list_versions(
+        self, bucket: str, prefix: str, limit: int, **start: str
+    ) -> tuple[list[ObjectVersion], bool]:
+        """List up to `limit` versions and delete markers with this prefix, and return whether there may be more."""
+        return await self._collect_entries(
+            "list_object_versions", _parse_all_versions, limit, bucket, prefix=prefix, **start
+        )
 
     async def page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
-        """A page of objects or versions in key order, from shortly before the key `first`, and whether more follow."""
-        listing, marker = (self.versions, "key-marker") if self._fence == "version" else (self.objects, "start-after")
-        before = f"{first[:-1]}{chr(ord(first[-1]) - 1)}~" if "0" < first[-1] <= "z" else first[:-1]
-        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), **{marker: before} if before > prefix else {})
-        return sorted(found, key=lambda each: each.key), more
+        """List one page of objects or versions, starting just before the key `first`.
 
-    def page_shows(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
-        """Whether a page of `prefix` that reaches past a place has all that the place's own list would have."""
-        if self._is_seaweedfs:  # it does not list in key order
-            return bool(found) and not place.is_prefix and not (is_cut and self._fence == "version")
-        return bool(found) or not self.is_minio or prefix.startswith(place.parent)  # or an object above may hide it
-
-    async def of_key(self, bucket: str, key: str, limit: int, *, confirm: bool) -> tuple[list[ObjectVersion], bool]:
-        """The object of this key, or with the fence by version up to `limit` versions, and whether there may be more.
-
-        With `confirm`, a list that lacks the key is followed by a look of another kind.
+        Return the entries in key order, and whether more follow.
         """
         by_version = self._fence == "version"
-        listed, more = await (self.versions(bucket, key, limit) if by_version else self.objects(bucket, key, 1))
-        found = [replace(each, key=key) for each in listed if each.key == key or self._is_folder_of(each, key)]
-        more = by_version and more and (self._is_seaweedfs or len(found) == len(listed))  # longer keys come later
-        if self._is_seaweedfs and (more or (confirm and not found and not by_version)):
-            searched = await self._search(bucket, key)
+        listing = self.list_versions if by_version else self.list_objects
+        marker = "key-marker" if by_version else "start-after"
+        # A listing starts after its marker, so the marker must sort slightly before `first`.
+        before = first[:-1]
+        if "0" < first[-1] <= "z":
+            before += chr(ord(first[-1]) - 1) + "~"
+        start = {marker: before} if before > prefix else {}
+        found, more = await listing(bucket, prefix, min(size, PAGE_MAX), **start)
+        return sorted(found, key=lambda each: each.key), more
+
+    def is_page_sufficient(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
+        """Return True if a shared page of `prefix` shows everything that a separate listing of `place` would show.
+
+        The page must extend past the place. `found` holds the page's entries for the place, and `is_cut` is True if
+        more pages follow.
+        """
+        if self._is_seaweedfs:  # SeaweedFS does not list in key order
+            return bool(found) and not place.is_prefix and not (is_cut and self._fence == "version")
+        # In MinIO, an object whose key is a parent folder of the place may hide the place from a wider listing.
+        may_be_hidden = not found and self.is_minio and not prefix.startswith(place.parent)
+        return not may_be_hidden
+
+    async def find_by_key(
+        self, bucket: str, key: str, limit: int, *, confirm: bool
+    ) -> tuple[list[ObjectVersion], bool]:
+        """Return the object that has exactly this key, in a list, and whether there may be more versions of it.
+
+        With `fence = "version"`, the list has up to `limit` versions. With `confirm`, a key that the listing lacks is
+        also requested directly.
+        """
+        by_version = self._fence == "version"
+        if by_version:
+            listed, more = await self.list_versions(bucket, key, limit)
+        else:
+            listed, more = await self.list_objects(bucket, key, 1)
+        found = [
+            replace(each, key=key) for each in listed if each.key == key or self._is_object_turned_folder(each, key)
+        ]
+        # Longer keys sort after this key, except in SeaweedFS. Once one is listed, no version of this key can follow.
+        may_key_continue = self._is_seaweedfs or len(found) == len(listed)
+        more = by_version and more and may_key_continue
+        must_confirm_absence = confirm and not found and not by_version
+        if self._is_seaweedfs and (more or must_confirm_absence):
+            searched = await self._find_key_in_seaweedfs(bucket, key)
             found = searched[:limit]
             more = len(searched) > limit
         if found or not confirm:
             return found, more
         unlisted = await self._look_up(bucket, key)
-        return ([], False) if unlisted is None else ([unlisted], by_version)  # it may have older versions
+        if unlisted is None:
+            return [], False
+        return [unlisted], by_version  # a direct request finds only the latest version, and older ones may exist
 
-    async def below(self, bucket: str, prefix: str, limit: int, *, confirm: bool) -> tuple[list[ObjectVersion], bool]:
-        """As `of_key`, for a prefix. Raises `StoreError` if it finds nothing, and objects may be left all the same."""
-        listed, more = await (self.versions if self._fence == "version" else self.objects_below)(bucket, prefix, limit)
+    async def find_under_prefix(
+        self, bucket: str, prefix: str, limit: int, *, confirm: bool
+    ) -> tuple[list[ObjectVersion], bool]:
+        """Return up to `limit` objects or versions under a prefix, and whether there may be more.
+
+        Raise `StoreError` if the listing is empty but the store may be hiding objects. MinIO is checked for hidden
+        objects only with `confirm`.
+        """
+        listing = self.list_versions if self._fence == "version" else self._list_current_objects
+        listed, more = await listing(bucket, prefix, limit)
         key = prefix[:-1]
-        if found := [each for each in listed if not self._is_folder_of(each, key)]:
+        if found := [each for each in listed if not self._is_object_turned_folder(each, key)]:
             return found, more
         if self._is_seaweedfs:
-            for each in (await self.objects(bucket, prefix, limit))[0]:
-                if each.key != prefix and self._is_folder_of(each, left := each.key[:-1]):
+            objects, _ = await self.list_objects(bucket, prefix, limit)
+            for each in objects:
+                left = each.key[:-1]
+                if each.key != prefix and self._is_object_turned_folder(each, left):
                     problem = f"the object {left!r} is left: it has become a folder, and has no version to delete"
                     raise StoreError(f"{problem}; remove it with `weed shell`", of_target=True)
-        if self.is_minio and confirm and await self._hides_below(bucket, key):
+        if self.is_minio and confirm and await self._hides_keys_under(bucket, key):
             problem = f"the store lists nothing below {prefix!r} while {key!r} is an object, or has versions"
             raise StoreError(f"{problem}, so objects may be left there; delete or move it", of_target=True)
         return [], more
 
-    def _is_folder_of(self, listed: ObjectVersion, key: str) -> bool:
-        """When `a/b` is written, SeaweedFS makes a folder of an unversioned object `a`, and then lists it as `a/`."""
+    def _is_object_turned_folder(self, listed: ObjectVersion, key: str) -> bool:
+        """Return True if `listed` is the object `key`, which SeaweedFS has turned into a folder.
+
+        When `a/b` is written, SeaweedFS converts an unversioned object `a` into a folder, and then lists it as `a/`.
+        """
         return self._is_seaweedfs and listed.key == f"{key}/" and listed.size > 0
 
-    async def _search(self, bucket: str, key: str) -> list[ObjectVersion]:
-        """Read past all that SeaweedFS may list before the key."""
+    async def _find_key_in_seaweedfs(self, bucket: str, key: str) -> list[ObjectVersion]:
+        """Find a key in SeaweedFS, by paging past all the longer keys that SeaweedFS may list before it."""
         by_version = self._fence == "version"
         found = []
-        operation = "list_object_versions" if by_version or await self._may_have_markers(bucket) else "list_objects_v2"
+        needs_versions = by_version or await self._may_have_delete_markers(bucket)
+        operation = "list_object_versions" if needs_versions else "list_objects_v2"
         listing = self._pages(operation, bucket, {"prefix": key, "delimiter": "/", "max-keys": str(PAGE_MAX)})
         async with aclosing(listing) as pages:
             async for page in pages:
-                listed = _all_versions(page) if by_version else _current_objects(page)
+                listed = _parse_all_versions(page) if by_version else _parse_current_objects(page)
                 found += [each for each in listed if each.key == key]
                 if any(each.key > f"{key}/" for each in listed):
                     break
         return found
 
     async def _look_up(self, bucket: str, key: str) -> ObjectVersion | None:
-        """The object of exactly this key. With the fence by version, its latest version, which may be a marker."""
+        """Request the object with exactly this key directly, and return it, or None if it is not found.
+
+        With `fence = "version"`, the result is the latest version, which may be a delete marker.
+        """
         try:
             return await self._head(bucket, key)
         except StoreError as error:
             if error.put_off:
                 raise
-            return await self._look_up_by_list(bucket, key) if self.is_minio else None
+            return await self._look_up_with_listing(bucket, key) if self.is_minio else None
 
     async def _head(self, bucket: str, key: str) -> ObjectVersion | None:
-        await self.wait_for_turn()
+        """Send a `HEAD` request for a key, and return the object, or None if it does not exist."""
+        await self.yield_to_event_loop()
         answer = await self._connection.request("head_object", bucket, key)
         headers = answer.headers
         is_there = answer.status == HTTPStatus.OK
         if not is_there and answer.status != HTTPStatus.NOT_FOUND:
-            raise refusal("head_object", answer.fields, answer.status, headers)
-        version_id = {
-            "version": headers.get("x-amz-version-id", NULL_VERSION),
-            "gcs": headers.get("x-goog-generation", ""),
-        }.get(self._fence, "")
-        if answer.is_of_marker and self._fence == "version":
+            raise parse_error_response("head_object", answer.fields, answer.status, headers)
+        version_id = ""
+        if self._fence == "version":
+            version_id = headers.get("x-amz-version-id", NULL_VERSION)
+        elif self._fence == "gcs":
+            version_id = headers.get("x-goog-generation", "")
+        if answer.is_delete_marker and self._fence == "version":
             return ObjectVersion(key, "", 0, "", version_id, is_marker=True)
         size = int(headers.get("content-length", 0))
-        if not (is_there and "etag" in headers and (size or self.is_minio)):  # a folder may show as an empty object
+        may_be_folder = size == 0 and not self.is_minio  # other stores may report a folder as an empty object
+        if not is_there or "etag" not in headers or may_be_folder:
             return None
         return ObjectVersion(key, headers["etag"], size, headers.get("last-modified", ""), version_id)
 
-    def head_can_tell(self, listed: ObjectVersion, listed_s: float) -> bool:
-        """Whether `is_unchanged` notices every write after `listed_s`, though a header has only whole seconds."""
-        is_settled = _seconds(listed.modified) + SETTLED_S <= listed_s + self._clock_ahead_s
+    def can_detect_change_with_head(self, listed: ObjectVersion, listed_s: float) -> bool:
+        """Return True if a `HEAD` request would detect any overwrite of this object since it was listed.
+
+        `Last-Modified` has a resolution of one second, so the object must have a unique version id, or be old enough.
+        """
+        is_settled = _parse_whole_seconds(listed.modified) + SETTLED_S <= listed_s + self._clock_ahead_s
         return is_settled or listed.version_id not in ("", NULL_VERSION)
 
     async def is_unchanged(self, bucket: str, listed: ObjectVersion) -> bool:
-        """Whether a `HEAD` finds what was listed."""
+        """Return True if a `HEAD` request shows that the object has not changed since it was listed."""
         if (now := await self._head(bucket, listed.key)) is None:
             return False
-        return _seconds(now.modified) == _seconds(listed.modified) and replace(now, modified=listed.modified) == listed
+        return (
+            _parse_whole_seconds(now.modified) == _parse_whole_seconds(listed.modified)
+            and replace(now, modified=listed.modified) == listed
+        )
 
-    async def _look_up_by_list(self, bucket: str, key: str) -> ObjectVersion | None:
-        """Where `HEAD` is denied or fails. MinIO answers a list of one entry by reading that key."""
+    async def _look_up_with_listing(self, bucket: str, key: str) -> ObjectVersion | None:
+        """Find an object in MinIO with a one-entry listing, as a fallback for when `HEAD` is denied or fails.
+
+        MinIO serves a listing of one entry by reading that key directly.
+        """
         page = await self._connection.request("list_objects_v2", bucket, "", {"prefix": key, "max-keys": "1"})
-        found = next((each for each in _current_objects(page) if each.key == key), None)
+        found = next((each for each in _parse_current_objects(page) if each.key == key), None)
         if found is not None and self._fence == "version":
             problem = f"{key!r} exists, but the store does not list its versions"
             raise StoreError(f"{problem}; allow s3:GetObject, or delete it yourself", of_target=True)
         return found
 
-    async def _hides_below(self, bucket: str, key: str) -> bool:
-        """Whether an object or a marker of this key keeps MinIO from listing what is below it."""
-        listed, _ = await self.versions(bucket, key, 1)
+    async def _hides_keys_under(self, bucket: str, key: str) -> bool:
+        """Return True if `key` is an object or delete marker, which stops MinIO from listing keys under `key/`."""
+        listed, _ = await self.list_versions(bucket, key, 1)
         if any(each.key == key for each in listed):
             return True
-        return await self._look_up(bucket, key) is not None  # it may itself be below an object
+        return await self._look_up(bucket, key) is not None  # another object may hide this key from listings
 
     async def uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
-        """List unfinished uploads with this prefix. Also return whether there may be more than `limit`."""
+        """List up to `limit` unfinished uploads with this prefix. Return them, and whether there may be more."""
 
-        def read(page: Answer) -> list[Upload]:
+        def parse_page(page: Answer) -> list[Upload]:
             return [Upload(each["Key"], each["UploadId"]) for each in page.entries["Upload"]]
 
-        listed = partial(self._listed, "list_multipart_uploads", read, limit, bucket, prefix=prefix)
+        listed = partial(self._collect_entries, "list_multipart_uploads", parse_page, limit, bucket, prefix=prefix)
         found, more = await listed()
-        if self.is_minio and any(UNSPELLED in each.key for each in found):
-            return await listed(**{"encoding-type": "url"})  # SeaweedFS would only claim to have encoded it
+        if self.is_minio and any(REPLACEMENT_CHARACTER in each.key for each in found):
+            # Only MinIO gets this request. SeaweedFS would declare the keys URL-encoded without encoding them.
+            return await listed(**{"encoding-type": "url"})
         return found, more
 
-    async def uploads_below(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
-        """As `uploads`, also where the store lists only those of one exact key or of the whole bucket, as MinIO."""
-        if not await self._hides_uploads(bucket):
+    async def find_uploads_under_prefix(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
+        """Return up to `limit` unfinished uploads under a prefix, and whether there may be more.
+
+        Some stores, such as MinIO, list uploads only for one exact key or for the whole bucket. For those, the whole
+        bucket is listed and filtered.
+        """
+        if not await self._may_prefix_listing_miss_uploads(bucket):
             return await self.uploads(bucket, prefix, limit)
         everywhere, more = await self.uploads(bucket, "", BUCKET_UPLOADS_MAX)
         if more:
@@ -288,19 +372,25 @@ class Store:
         return below[:limit], len(below) > limit
 
     def lists_uploads_by_prefix(self, bucket: str) -> bool:
-        """Whether that is known. MinIO's only wider list has just what the answering server began since its start."""
+        """Return True if the bucket is known to support listing unfinished uploads by key prefix.
+
+        MinIO does not. Its listing for the whole bucket has only the uploads that the responding server began since it
+        started.
+        """
         return self._is_amazon or self._fence == "gcs" or self._is_seaweedfs or bucket in self._lists_by_prefix
 
-    async def _hides_uploads(self, bucket: str) -> bool:
-        """Whether the bucket has an upload that a list by prefix may miss."""
+    async def _may_prefix_listing_miss_uploads(self, bucket: str) -> bool:
+        """Return True if the bucket has an unfinished upload that a listing by prefix may miss."""
         if self.lists_uploads_by_prefix(bucket):
             return False
         try:
             sample, _ = await self.uploads(bucket, "", 1)
             prefix = sample[0].key[:-1] if sample else ""
-            found, _ = await self.uploads(bucket, prefix, 1) if prefix else ([], False)
+            found: list[Upload] = []
+            if prefix:
+                found, _ = await self.uploads(bucket, prefix, 1)
         except StoreError as error:
-            if error.denied:  # the account may list its own prefixes only
+            if error.denied:  # the account may be allowed to list only the configured prefixes
                 return False
             raise
         if any(each.key != prefix for each in found):
@@ -309,21 +399,25 @@ class Store:
         return bool(sample)
 
     async def has_upload(self, bucket: str, upload: Upload) -> bool:
-        """Whether this upload is unfinished."""
+        """Return True if this multipart upload still exists, being neither completed nor aborted."""
         asked = {"uploadId": upload.upload_id, "max-parts": "1"}
         try:
             answer = await self._connection.request("list_parts", bucket, upload.key, asked)
         except GoneError:
             return False
-        _check_named("list_parts", answer)
+        _check_names_bucket("list_parts", answer)
         return True
 
-    async def has_versions(self, bucket: str) -> bool:
-        """Whether everything that is written now gets a version id of its own."""
-        return await self._versioning(bucket) == "Enabled"
+    async def is_versioning_enabled(self, bucket: str) -> bool:
+        """Return True if versioning is enabled for the bucket, so that every new write gets a unique version id."""
+        return await self._get_versioning_status(bucket) == "Enabled"
 
-    async def _versioning(self, bucket: str) -> str:
-        """Share a request that is under way. Attempts then go on in the same turn, and can share a batch, too."""
+    async def _get_versioning_status(self, bucket: str) -> str:
+        """Return the bucket's versioning status, which is empty if versioning was never enabled.
+
+        Concurrent callers share one request. They then resume in the same iteration of the event loop, so their
+        deletions can share a batch, too.
+        """
         if (shared := self._versioning_requests.get(bucket)) is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SHARED_WAIT_S):
@@ -341,19 +435,20 @@ class Store:
         answer = await self._connection.request("get_bucket_versioning", bucket)
         return answer.fields.get("Status", "")
 
-    async def _listed(
-        self, operation: str, read: Callable[[Answer], list[Any]], limit: int, bucket: str, **arguments: str
+    async def _collect_entries(
+        self, operation: str, parse_page: Callable[[Answer], list[Any]], limit: int, bucket: str, **arguments: str
     ) -> tuple[list[Any], bool]:
+        """Collect up to `limit` entries from the pages of a listing. Return them, and whether there may be more."""
         found: list[Any] = []
         page_size = "max-uploads" if operation == "list_multipart_uploads" else "max-keys"
         arguments[page_size] = str(min(limit + 1, PAGE_MAX))
         async with aclosing(self._pages(operation, bucket, arguments)) as pages:
             async for page in pages:
                 self._recognize(page.headers)
-                found += _below(arguments["prefix"], operation, read(page))
+                found += _check_keys_have_prefix(arguments["prefix"], operation, parse_page(page))
                 if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
-                if last := _unspelled_end(page):  # the next page would begin too late, and leave keys out
+                if last := _find_garbled_next_key(page):  # with a garbled marker, the next page would skip keys
                     if found:
                         return found, True
                     problem = f"{operation}: the store cannot list what follows {last!r}, which has a control character"
@@ -361,13 +456,17 @@ class Store:
         return found, False
 
     async def _pages(self, operation: str, bucket: str, arguments: Fields) -> AsyncGenerator[Answer, None]:
-        """Each page of a list. Raises `StoreError` if it breaks off: the remaining objects would seem gone."""
-        await self.wait_for_turn()
+        """Yield each page of a listing.
+
+        Raise `StoreError` if the listing cannot be continued, because the remaining objects would otherwise appear to
+        be gone.
+        """
+        await self.yield_to_event_loop()
         while True:
             page = await self._connection.request(operation, bucket, "", arguments)
             if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
-                raise UnfencedError(NO_VERSION_IDS)  # a list of objects or generations, which has no versions
-            _check_named(operation, page)
+                raise UnfencedError(NO_VERSION_IDS)  # the store sent objects or generations instead of versions
+            _check_names_bucket(operation, page)
             yield page
             if page.fields.get("IsTruncated") != "true":
                 return
@@ -377,22 +476,27 @@ class Store:
             arguments = {name: each for name, each in arguments.items() if name not in _MARKERS} | markers
 
     def _recognize(self, headers: Mapping[str, str]) -> None:
-        self._clock_ahead_s = _seconds(headers.get("date", "")) - time.monotonic()
+        """Detect the store's product and clock offset from the headers of a listing response."""
+        self._clock_ahead_s = _parse_whole_seconds(headers.get("date", "")) - time.monotonic()
         server = headers.get("server", "")
         self._is_seaweedfs = server.startswith("SeaweedFS")
-        self._is_google, self._is_amazon = server == "UploadServer", server == "AmazonS3"
+        self._is_google = server == "UploadServer"
+        self._is_amazon = server == "AmazonS3"
         self.is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
 
     # -- locks --------------------------------------------------------------------------------------------------
 
     def now_s(self) -> float:
-        """The store's time in seconds since 1970, or a little less. It decides when a retention ends."""
+        """Estimate the store's current Unix time in seconds, erring slightly early.
+
+        The store's clock, and not this node's, decides when a retention period ends.
+        """
         if math.isnan(self._clock_ahead_s):
             return time.time()
         return time.monotonic() + self._clock_ahead_s
 
-    async def lock_of(self, bucket: str, found: ObjectVersion) -> Lock | None:
-        """The lock that prevents this deletion. None if there is none, or it cannot be read."""
+    async def get_lock(self, bucket: str, found: ObjectVersion) -> Lock | None:
+        """Return the legal hold or retention on this object version, or None if it has none that can be read."""
         if self._fence != "version" or found.is_marker:  # Object Lock does not apply to delete markers
             return None
         hold = await self._read_lock("get_object_legal_hold", bucket, found)
@@ -406,29 +510,36 @@ class Store:
         return Lock(f"{mode} retention", until_s, is_irrevocable=mode == "compliance")
 
     async def _read_lock(self, operation: str, bucket: str, found: ObjectVersion) -> Fields:
-        await self.wait_for_turn()
+        await self.yield_to_event_loop()
         try:
             answer = await self._connection.request(operation, bucket, found.key, {"versionId": found.version_id})
-        except StoreError:  # also the answer if there is no such lock, with another code at each store
+        except StoreError:  # a missing lock is also reported as an error, whose code differs between stores
             return {}
         return answer.fields
 
     # -- removing -----------------------------------------------------------------------------------------------
 
-    def frees(self, bucket: str) -> bool | None:
-        """Whether a deletion frees an object's bytes, or leaves them behind a marker. None: not known."""
-        if self._fence == "gcs" or self._is_google:  # no answer tells of a soft deletion
-            return None
-        return True if self._fence == "version" else self._frees.get(bucket)
+    def deletion_frees_space(self, bucket: str) -> bool | None:
+        """Return True if deleting an object in this bucket frees its space, or None if that is unknown.
 
-    def _note_deleted(self, bucket: str, *, is_marker: bool, version_id: str | None) -> None:
-        if is_marker:  # while versioning is suspended, the marker `null` may or may not replace a version
-            self._frees[bucket] = None if version_id in (None, NULL_VERSION) else False
+        Return False if a deletion only hides the data behind a delete marker.
+        """
+        if self._fence == "gcs" or self._is_google:  # Google's responses do not reveal a soft delete
+            return None
+        return True if self._fence == "version" else self._frees_space.get(bucket)
+
+    def _record_whether_space_was_freed(self, bucket: str, *, is_marker: bool, version_id: str | None) -> None:
+        """Record what the response to a deletion shows about whether deletions in this bucket free space."""
+        if is_marker:  # while versioning is suspended, a marker with the id `null` may or may not replace a version
+            self._frees_space[bucket] = None if version_id in (None, NULL_VERSION) else False
         else:
-            self._frees.setdefault(bucket, True)
+            self._frees_space.setdefault(bucket, True)
 
     async def delete(self, bucket: str, found: ObjectVersion) -> bool:
-        """Delete what was found, bound to the fence. False if the store says that it was gone. Raises `StoreError`."""
+        """Delete one object or version, with the condition that the configured `fence` option selects.
+
+        Return False if the store reports that it was already gone. Raise `StoreError` if the request fails.
+        """
         assert found.version_id or self._fence in ("etag", "none"), "it was listed with its version or generation"
         condition = {
             "version": {"versionId": found.version_id},
@@ -436,16 +547,21 @@ class Store:
             "etag": {"If-Match": found.etag},
             "none": {},
         }[self._fence]
-        if (answer := await self.deletion("delete_object", bucket, found.key, condition)) is not None:
-            self._note_deleted(bucket, is_marker=answer.is_of_marker, version_id=answer.headers.get("x-amz-version-id"))
+        answer = await self.send_delete_request("delete_object", bucket, found.key, condition)
+        if answer is not None:
+            self._record_whether_space_was_freed(
+                bucket, is_marker=answer.is_delete_marker, version_id=answer.headers.get("x-amz-version-id")
+            )
         return answer is not None
 
-    async def abort(self, bucket: str, upload: Upload) -> bool:
-        """End exactly this upload, and free its parts. False when it has ended already."""
-        return bool(await self.deletion("abort_multipart_upload", bucket, upload.key, {"uploadId": upload.upload_id}))
+    async def abort_upload(self, bucket: str, upload: Upload) -> bool:
+        """Abort a multipart upload, which frees its parts. Return False if it was already completed or aborted."""
+        return bool(
+            await self.send_delete_request("abort_multipart_upload", bucket, upload.key, {"uploadId": upload.upload_id})
+        )
 
-    async def deletion(self, operation: str, bucket: str, key: str, condition: Fields) -> Answer | None:
-        """Send a request that removes one thing. Return the store's answer, or None when nothing was there."""
+    async def send_delete_request(self, operation: str, bucket: str, key: str, condition: Fields) -> Answer | None:
+        """Delete one object or abort one upload. Return the response, or None if it did not exist."""
         try:
             answer = await self._connection.request(operation, bucket, key, condition)
         except GoneError:
@@ -455,70 +571,89 @@ class Store:
         return answer
 
     async def delete_batch(self, bucket: str, batch: Sequence[ObjectVersion]) -> dict[ObjectVersion, bool | StoreError]:
-        """As `delete` for each, in one request. Only for a store that was seen to heed the fence there.
+        """Delete several objects in one request. Map each to True (deleted), False (already gone) or an error.
 
-        Raises `StoreError` if the request fails as a whole.
+        Call this only after a probe has shown that the store enforces deletion conditions in batches. Raise
+        `StoreError` if the whole request fails.
         """
         assert self._fence != "gcs", "a batch cannot name generations"
-        answer = await self.batch_deletion(bucket, [{"Key": each.key} | self._batch_condition(each) for each in batch])
+        answer = await self.send_batch_delete_request(
+            bucket, [{"Key": each.key} | self._build_batch_condition(each) for each in batch]
+        )
         for each in answer.entries["Deleted"]:
             version_id = each.get("DeleteMarkerVersionId")
-            self._note_deleted(bucket, is_marker=each.get("DeleteMarker") == "true", version_id=version_id)
-        return _outcomes(batch, answer, by_version=self._fence == "version")
+            self._record_whether_space_was_freed(
+                bucket, is_marker=each.get("DeleteMarker") == "true", version_id=version_id
+            )
+        return _parse_batch_outcomes(batch, answer, by_version=self._fence == "version")
 
-    async def batch_deletion(self, bucket: str, objects: Sequence[Fields]) -> Answer:
-        """Send one request that removes these objects, each of which has a key and may have a condition."""
-        named = ("".join(f"<{name}>{escape(text)}</{name}>" for name, text in each.items()) for each in objects)
-        document = f'<Delete xmlns="{_NAMESPACE}">{"".join(f"<Object>{each}</Object>" for each in named)}</Delete>'
+    async def send_batch_delete_request(self, bucket: str, objects: Sequence[Fields]) -> Answer:
+        """Send one `DeleteObjects` request. Each object has a `Key`, and optionally a `VersionId` or `ETag`."""
+        elements = []
+        for fields in objects:
+            children = "".join(f"<{name}>{escape(text)}</{name}>" for name, text in fields.items())
+            elements.append(f"<Object>{children}</Object>")
+        document = f'<Delete xmlns="{_NAMESPACE}">{"".join(elements)}</Delete>'
         return await self._connection.request("delete_objects", bucket, body=document.encode())
 
-    def _batch_condition(self, found: ObjectVersion) -> dict[str, str]:
+    def _build_batch_condition(self, found: ObjectVersion) -> dict[str, str]:
         if self._fence == "version":
             return {"VersionId": found.version_id}
         return {"ETag": found.etag} if self._fence == "etag" else {}
 
 
-def _outcomes(
+def _parse_batch_outcomes(
     batch: Sequence[ObjectVersion], answer: Answer, *, by_version: bool
 ) -> dict[ObjectVersion, bool | StoreError]:
-    """Read the answer to a batch, whose entries come in any order. An error counts before a deletion."""
+    """Match the entries of a `DeleteObjects` response, which come in any order, to the objects of the batch.
 
-    def name(entry: Fields) -> tuple[str, str]:
-        # For a deletion marker that was deleted, SeaweedFS gives only the second field.
+    If an object has both an error entry and a deleted entry, the error takes precedence.
+    """
+
+    def key_and_version(entry: Fields) -> tuple[str, str]:
+        # When a delete marker is removed, SeaweedFS reports its id only in `DeleteMarkerVersionId`.
         version_id = entry.get("VersionId") or entry.get("DeleteMarkerVersionId", "")
         return entry.get("Key", ""), version_id if by_version else ""
 
-    deleted = {name(each) for each in answer.entries["Deleted"]}
-    errors = {name(each): refusal("delete_objects", each) for each in answer.entries["Error"]}
+    deleted = {key_and_version(each) for each in answer.entries["Deleted"]}
+    errors = {key_and_version(each): parse_error_response("delete_objects", each) for each in answer.entries["Error"]}
 
-    def outcome(found: ObjectVersion) -> bool | StoreError:
+    def find_outcome(found: ObjectVersion) -> bool | StoreError:
         if (error := errors.get((found.key, found.version_id))) is not None:
             return False if isinstance(error, GoneError) else error
-        if (error := errors.get((found.key, ""))) is not None:  # it does not say which version it means
+        if (
+            error := errors.get((found.key, ""))
+        ) is not None:  # this error names no version, so its lock is not trusted
             return replace(error, lock=None)
-        return (found.key, found.version_id) in deleted or UnlistedError("delete_objects: the answer omits the object")
+        if (found.key, found.version_id) in deleted:
+            return True
+        return UnlistedError("delete_objects: the answer omits the object")
 
-    return {each: outcome(each) for each in batch}
+    return {each: find_outcome(each) for each in batch}
 
 
-def _check_named(operation: str, answer: Answer) -> None:
-    """Raise `StoreError` unless the answer names its bucket, as every real list does.
+def _check_names_bucket(operation: str, answer: Answer) -> None:
+    """Raise `StoreError` unless the response names its bucket, as every real listing does.
 
-    Three other things have no entries either: an empty body, a web page, and the list of all buckets, which a store
-    sends if it does not support bucket names in the host. None of them proves that nothing is there.
+    Three other responses also have no entries, and must not be mistaken for an empty listing: an empty body, a web
+    page, and the list of all buckets. A store sends the last if it does not support bucket names in the host name.
     """
     if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
         raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")
 
 
-def _unspelled_end(page: Answer) -> str:
-    """The key from which the next page would go on, if the store may have spelled it wrongly."""
+def _find_garbled_next_key(page: Answer) -> str:
+    """Return the page's continuation key if the store may have garbled a control character in it, and otherwise ""."""
     is_doubtful = page.fields.get("IsTruncated") == "true" and page.fields.get("EncodingType") != "url"
-    return last if is_doubtful and UNSPELLED in (last := page.fields.get("NextKeyMarker", "")) else ""
+    last = page.fields.get("NextKeyMarker", "")
+    return last if is_doubtful and REPLACEMENT_CHARACTER in last else ""
 
 
-def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
-    """Return `found` if every key has the prefix. Raises `StoreError`: a store or a cache may ignore the prefix."""
+def _check_keys_have_prefix(prefix: str, operation: str, found: list[Any]) -> list[Any]:
+    """Return `found` unchanged, or raise `StoreError` if one of its keys lacks the prefix.
+
+    A store or a cache may ignore the prefix of a listing request.
+    """
     for each in found:
         if not each.key.startswith(prefix):
             raise StoreError(
@@ -527,37 +662,42 @@ def _below(prefix: str, operation: str, found: list[Any]) -> list[Any]:
     return found
 
 
-def _seconds(moment: str) -> float:
-    """The whole seconds of a time in a list or in a header. NaN, which equals nothing, if it cannot be read."""
+def _parse_whole_seconds(moment: str) -> float:
+    """Parse an ISO 8601 or HTTP date into a Unix time in whole seconds.
+
+    Return NaN if the text is invalid, so that every comparison with the result is false.
+    """
     try:
-        return (parsedate_to_datetime if moment.endswith("GMT") else datetime.fromisoformat)(moment).timestamp() // 1
+        parsed = parsedate_to_datetime(moment) if moment.endswith("GMT") else datetime.fromisoformat(moment)
+        return parsed.timestamp() // 1
     except ValueError:
         return math.nan
 
 
-def _current_objects(page: Answer) -> list[ObjectVersion]:
-    """Of a list of objects, or of versions."""
-    return [_object(each) for each in (*page.entries["Contents"], *filter(_is_latest, page.entries["Version"]))]
+def _parse_current_objects(page: Answer) -> list[ObjectVersion]:
+    """Return the current objects in one page of a listing, skipping older versions and delete markers."""
+    return [_parse_object(each) for each in (*page.entries["Contents"], *filter(_is_latest, page.entries["Version"]))]
 
 
-def _all_versions(page: Answer) -> list[ObjectVersion]:
-    versions = [_version(each, is_marker=False) for each in page.entries["Version"]]
-    versions += [_version(each, is_marker=True) for each in page.entries["DeleteMarker"]]
-    return sorted(versions, key=lambda each: each.key)  # so that a bound cuts no key but the last
+def _parse_all_versions(page: Answer) -> list[ObjectVersion]:
+    versions = [_parse_version(each, is_marker=False) for each in page.entries["Version"]]
+    versions += [_parse_version(each, is_marker=True) for each in page.entries["DeleteMarker"]]
+    # Sorting keeps each key's versions together, so that truncating the list can split only the last key.
+    return sorted(versions, key=lambda each: each.key)
 
 
-def _object(listed: Fields) -> ObjectVersion:
+def _parse_object(listed: Fields) -> ObjectVersion:
     return ObjectVersion(listed["Key"], listed["ETag"], int(listed["Size"]), listed["LastModified"])
 
 
-def _generation(listed: Fields) -> ObjectVersion:
+def _parse_object_with_generation(listed: Fields) -> ObjectVersion:
     if not _GENERATION.fullmatch(listed.get("Generation", "")):
         raise UnfencedError("the store lists objects without a generation, so nothing fences: choose another fence")
-    return replace(_object(listed), version_id=listed["Generation"])
+    return replace(_parse_object(listed), version_id=listed["Generation"])
 
 
-def _version(listed: Fields, *, is_marker: bool) -> ObjectVersion:
-    if not listed.get("VersionId"):  # what was written before versioning has the id "null"
+def _parse_version(listed: Fields, *, is_marker: bool) -> ObjectVersion:
+    if not listed.get("VersionId"):  # even an object written before versioning was enabled has an id, "null"
         raise UnfencedError(NO_VERSION_IDS)
     return ObjectVersion(
         listed["Key"],
