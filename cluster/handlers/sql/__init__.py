@@ -1,4 +1,4 @@
-"""The `sql` handler: runs statements that the operator registered, in a PostgreSQL database."""
+"""The `sql` handler, which deletes rows in PostgreSQL by running statements that the operator has configured."""
 
 from collections.abc import Callable, Mapping
 
@@ -10,11 +10,11 @@ from garbagetruck.cluster.handlers.sql.options import Catalogue, read_sql_option
 
 
 def sql_handlers(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
-    """The factory. It raises `HandlerSettingsError`."""
+    """Return the factory for `sql` handlers. The factory raises `HandlerSettingsError` if the options are invalid."""
 
-    def make(options: Mapping[str, object], name: str) -> Handler:
+    def create_handler(options: Mapping[str, object], name: str) -> Handler:
         require_extra(name, "asyncpg", "postgres")
-        read = read_sql_options(name, options)
-        return SqlHandler(name, read, Catalogue(name, read), run_blocking)
+        sql_options = read_sql_options(name, options)
+        return SqlHandler(name, sql_options, Catalogue(name, sql_options), run_blocking)
 
-    return make
+    return create_handler

@@ -1,4 +1,4 @@
-"""The remedies that the `sql` handler names in its errors and warnings. A test follows each of them."""
+"""The advice that the `sql` handler appends to its errors and warnings. Tests check that each piece of advice works."""
 
 COUNT_IS_NO_IDENTITY = "selects only a count, which can be the same for new rows"
 OBSERVE_ONE_ROW = "select the token or xmin of the parent's row, or of the last row with ORDER BY … DESC LIMIT 1"
@@ -22,6 +22,7 @@ ADD_AN_INDEX = (
 
 
 def index_foreign_key(table: str, columns: str) -> str:
+    """Return the advice for a timeout in a foreign key check, which is to index the referencing columns."""
     return (
         f"the likely cause is a foreign key or cascade without an index: CREATE INDEX ON {table} ({columns}); if it has"
         " one, delete those rows in an earlier step with `batches_max`"

@@ -1,11 +1,13 @@
-"""One attempt at a statement with `batches_max`: it commits one batch after another.
+"""Runs one cleanup attempt for a statement that has `batches_max`, by committing one batch of rows after another.
 
 Invariants:
 
-- Each batch is a transaction of its own, which asks `keep_if` and `unless`, and compares the claim's identity (I5).
+- Each batch is a separate transaction. It runs the `keep_if` and `unless` queries, and checks that the target still has
+  the identity that the claim recorded (I5).
 - No step commits more batches than the claim has reserved for it.
-- No commit is sent once the leader knows of a pause or a hold.
-- A batch enters the tally before its commit is sent. So the tally is true wherever the attempt is cancelled (I13).
+- No commit is sent once the leader has applied a pause or a hold.
+- A batch is recorded in the attempt's `Tally` before its commit is sent. The tally is therefore correct no matter when
+  the attempt is cancelled (I13).
 """
 
 from __future__ import annotations
@@ -22,18 +24,21 @@ from garbagetruck.cluster.handlers.sql import advice
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError
 from garbagetruck.cluster.handlers.sql.options import Statement
 from garbagetruck.cluster.handlers.sql.steps import Unfinished, run_steps
-from garbagetruck.cluster.handlers.sql.transactions import transact
+from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Connections
 
 TURN_S_MAX = 0.5
-"""After this time an attempt begins no further batch. Its progress is reported, and other cleanups get its slot."""
-HELD_BACK = "a pause, a hold or a brake has stopped it before its next batch"
+"""The time after which an attempt starts no further batch, so that other cleanups get their turn."""
+HELD_BACK = "a pause, a hold or a brake stopped the cleanup before its next batch of rows"
 
 
 class BatchedAttempt:
-    """Runs on the node's loop. A call without a tally, as from a test of the handler alone, gets one batch."""
+    """One cleanup attempt that deletes rows in a series of transactions. It runs on the node's event loop.
+
+    If the call has no tally of reserved batches, as in a test of the handler alone, each step may commit one batch.
+    """
 
     def __init__(self, connections: Connections, statement: Statement, call: CleanupCall) -> None:
         self._connections = connections
@@ -42,44 +47,52 @@ class BatchedAttempt:
         self._tally = call.tally if isinstance(call, BatchedCall) else Tally((1,) * len(statement.batches_max))
 
     async def run(self) -> CleanupResult:
-        """Commit batches until the statement is done, or this attempt's turn is over."""
-        at_first_s = self._call.remaining_s()
-        turn_s = min(TURN_S_MAX, at_first_s / 2)
+        """Commit batches until the statement is finished, or the attempt runs out of time or reserved batches."""
+        initial_remaining_s = self._call.remaining_s()
+        turn_s = min(TURN_S_MAX, initial_remaining_s / 2)
         while True:
-            answer = await self._commit_batch()
-            if not isinstance(answer, Unfinished):
-                return CleanupResult.done() if self._tally.rows else answer
-            is_turn_over = at_first_s - self._call.remaining_s() >= turn_s
-            if is_turn_over or not self._tally.may_commit(self._position_of(answer)):
+            outcome = await self._commit_batch()
+            if not isinstance(outcome, Unfinished):
+                return CleanupResult.done() if self._tally.rows else outcome
+            is_turn_over = initial_remaining_s - self._call.remaining_s() >= turn_s
+            if is_turn_over or not self._tally.may_commit(self._get_batched_step_index(outcome)):
                 return CleanupResult.goes_on(f"{counted(self._tally.rows, 'row')} in this attempt")
 
     async def _commit_batch(self) -> CleanupResult | Unfinished:
+        """Run the statement's steps in one transaction, and count the batch once its commit has succeeded."""
         work = partial(run_steps, self._statement, self._call)
         try:
-            answer = await transact(self._connections, self._statement, work, self._call, self._before_commit)
+            outcome = await run_transaction_with_retries(
+                self._connections, self._statement, work, self._call, self._check_and_record_pending_batch
+            )
         except CommitUnknownError:
             raise
         except (AttemptError, Keep, NotStarted, NotYet, WrongStore):
-            self._tally.unconfirmed = None  # if a commit was sent, the database has refused it
+            self._tally.unconfirmed = None  # the batch was not committed: no commit was sent, or it was rejected
             raise
         self._tally.confirm()
-        return answer
+        return outcome
 
-    def _before_commit(self, answer: CleanupResult | Unfinished) -> None:
+    def _check_and_record_pending_batch(self, outcome: CleanupResult | Unfinished) -> None:
+        """Record the batch as unconfirmed just before its commit is sent.
+
+        Raise an exception instead, which rolls the batch back, if the cleanup has been paused or the step has reached
+        `batches_max`.
+        """
         if self._tally.is_held_back():
             raise NotStarted(HELD_BACK)
-        if not isinstance(answer, Unfinished):
+        if not isinstance(outcome, Unfinished):
             self._tally.unconfirmed = Batch(step=None)
             return
-        position = self._position_of(answer)
+        position = self._get_batched_step_index(outcome)
         if not self._tally.may_commit(position):
             self._tally.is_at_limit = True
-            step = answer.step
+            step = outcome.step
             message = (
                 f"{step.name} of {self._statement.name} still finds rows after its batches_max of {step.batches_max}"
             )
             raise AttemptError(f"{message}; {advice.ALLOW_MORE_BATCHES}", retryable=False, of_target=True)
-        self._tally.unconfirmed = Batch(position, answer.rows)
+        self._tally.unconfirmed = Batch(position, outcome.rows)
 
-    def _position_of(self, answer: Unfinished) -> int:
-        return self._statement.batched_steps.index(answer.step)
+    def _get_batched_step_index(self, outcome: Unfinished) -> int:
+        return self._statement.batched_steps.index(outcome.step)

@@ -1,13 +1,14 @@
-"""Connections to the operator's database: bounded transactions, prepared statements, row counts, and errors.
+"""Manages the connections to the operator's database: transactions with timeouts, prepared statements, and errors.
 
-Every transaction is at least `REPEATABLE READ`, so all its statements see one snapshot. It does not see rows that are
-inserted later, and it fails on rows that are changed later. A leader that is paused for an hour between comparing and
-deleting therefore touches nothing that was written meanwhile (I5).
+Every transaction is at least `REPEATABLE READ`, so all its statements see one snapshot. The transaction does not see
+rows that are inserted later, and it fails on rows that are changed later. A leader that is paused for an hour between
+comparing and deleting therefore touches nothing that was written in the meantime (I5).
 
-A table that is rewritten later looks empty in that snapshot ("Caveats" in PostgreSQL's chapter on concurrency). Only
-the server knows which tables a statement reads, so they cannot be locked first: `check_snapshot` detects it afterwards.
+A table that is rewritten after the snapshot was taken appears empty in it (see "Caveats" in PostgreSQL's chapter on
+concurrency). The tables cannot be locked in advance, because only the server can determine which tables a statement
+reads. `check_snapshot` therefore detects a rewrite afterwards.
 
-A transaction begins with a check that it runs on a primary, and in the database whose id the caller gives (I16).
+Each transaction first checks that it runs on a primary, and in the database whose id the caller passed (I16).
 
 No error contains a secret. Must not know: which statements there are. Runs on one event loop.
 """
@@ -37,22 +38,28 @@ from garbagetruck.storage.postgres.address import Address
 from garbagetruck.storage.postgres.pool import DATABASE_ID, Pool, PoolSettings, WrongServerError
 
 ANSWER_MARGIN_S = 2.0
-"""How much longer than the server's own timeout we wait for its answer."""
+"""How much longer than the server's `statement_timeout` the client waits for a response."""
 ISOLATION = "repeatable_read"
 MESSAGE_CHARACTERS_MAX = 300
 
 _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
-_OF_VALUES = (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
-_OF_ROWS = (*_CONFLICTS, *_OF_VALUES)
-"""What particular rows cause: a foreign key, a value, a trigger's RAISE. Other targets can be cleaned meanwhile."""
+_VALUE_ERRORS = (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
+_ROW_ERRORS = (*_CONFLICTS, *_VALUE_ERRORS)
+"""The errors that particular rows cause, such as a conflict, a foreign key violation, a bad value or a trigger's RAISE.
+
+They concern one target only, so other cleanups can continue.
+"""
 _ERROR_TYPES: Mapping[type[BaseException], type[AttemptError]] = {
     asyncpg.SerializationError: ConflictError,
     asyncpg.DeadlockDetectedError: ConflictError,
     asyncpg.ForeignKeyViolationError: LeftoverError,
 }
 _FOREIGN_KEY_QUERY = re.compile(r' (?P<table>"[^"]+"\."[^"]+") .*?WHERE (?P<condition>\$1\S* OPERATOR\(.*)')
+"""Matches the internal query with which PostgreSQL finds the rows that reference a deleted row.
+
+The server quotes this query in the context of an error, such as a timeout.
+"""
 _FOREIGN_KEY_COLUMN = re.compile(r'OPERATOR\([^)]*\) ("[^"]+")')
-"""The server looks for the rows that refer to a deleted one with such a query, and quotes it in an error's context."""
 _MAY_IDENTIFY = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_control_system()', 'EXECUTE')"
 _CHANGE_COUNTERS = """SELECT relation,
     pg_catalog.pg_stat_get_xact_tuples_deleted(relation) + pg_catalog.pg_stat_get_xact_tuples_updated(relation)
@@ -63,31 +70,44 @@ WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
     NULLIF(seen.relfilenode, 0) IS DISTINCT FROM pg_catalog.pg_relation_filenode(held.relation)
     OR pg_catalog.quote_ident(seen.relname) <> (pg_catalog.pg_identify_object(seen.tableoid, seen.oid, 0)).name
 ) LIMIT 1"""
-"""A relation that this transaction has used, and whose file or name is not the one in its snapshot.
+"""A query that finds a relation which this transaction has used, and which was rewritten or renamed after its snapshot.
 
-`pg_class` is read in the snapshot, while the functions see the present. Lower ids belong to the system.
+It compares `pg_class`, which is read in the snapshot, with catalog functions, which return the current state. OIDs
+below 16384 belong to system relations.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Touched:
-    """The rows of one step."""
+    """The numbers of rows that one SQL step affected."""
 
     rows: int
-    """What its main statement changed, or returned if that is a SELECT."""
+    """The number of rows that the step's main statement changed, or returned if it is a SELECT."""
     parts: tuple[tuple[str, int], ...]
-    """Verb and rows of each part that changes rows; of the SELECT where there is none. The main one is last."""
+    """The (SQL verb, row count) of each data-modifying part of the step, with the main statement last.
+
+    A step that modifies nothing has one entry, for its SELECT.
+    """
     limited_rows: int = 0
-    """The most rows that a LIMIT in it has let through. Only a statement that ran under EXPLAIN tells that."""
+    """The largest number of rows that any LIMIT in the step returned.
+
+    It is known only if the step ran under EXPLAIN.
+    """
 
     @property
-    def removed(self) -> int:
-        """The rows of its DELETEs, or else of its first UPDATE. Other parts usually keep a count or a copy of those."""
+    def removed_rows(self) -> int:
+        """The number of rows that the step cleaned up.
+
+        This is the total of its DELETEs, or else the count of its first UPDATE or MERGE, or else of its first INSERT.
+        The remaining parts are ignored, because they usually only update a counter or archive the same rows.
+        """
         if deleted := [rows for verb, rows in self.parts if verb == "DELETE"]:
             return sum(deleted)
         updated = [rows for verb, rows in self.parts if verb in ("UPDATE", "MERGE")]
         inserted = [rows for verb, rows in self.parts if verb == "INSERT"]
-        return (updated or inserted or [0])[0]
+        if updated:
+            return updated[0]
+        return inserted[0] if inserted else 0
 
 
 class Transaction:
@@ -97,11 +117,11 @@ class Transaction:
         self._connection = connection
         self._kinds = kinds
         self.changing_s = 0.0
-        """How long its steps have changed rows. A rollback wastes that work."""
+        """The total time that this transaction has spent on steps that change rows. A rollback wastes this work."""
 
     @contextmanager
-    def timing(self, *, is_changing: bool) -> Iterator[None]:
-        """Add the time of a step to `changing_s`, also if it fails."""
+    def measure_step_time(self, *, is_changing: bool) -> Iterator[None]:
+        """Time the enclosed step, and add the time to `changing_s` if `is_changing`, even if the step fails."""
         now_s = asyncio.get_running_loop().time
         began_s = now_s()
         try:
@@ -111,52 +131,70 @@ class Transaction:
                 self.changing_s += now_s() - began_s
 
     async def prepare(self, sql: SqlText, *, explained: bool = False) -> "Prepared":
-        """Prepare a statement, and check that its parameters can be bound. Raises `AttemptError`."""
+        """Prepare a statement, and check that its parameters can be bound. Raise `AttemptError` if they cannot."""
         # EXPLAIN ANALYZE runs the statement, and reports the rows of each of its parts.
-        counted = "EXPLAIN (ANALYZE, VERBOSE, TIMING OFF, FORMAT JSON) " if explained else ""
-        # A named statement would cost a further round trip to close. A cached one could get a plan for average values.
-        prepared = await self._connection.prepare(counted + sql.text, name="")
+        explain_prefix = "EXPLAIN (ANALYZE, VERBOSE, TIMING OFF, FORMAT JSON) " if explained else ""
+        # The statement is unnamed and uncached. Closing a named statement costs an extra round trip, and a cached
+        # statement could get a generic plan that does not suit these values.
+        prepared = await self._connection.prepare(explain_prefix + sql.text, name="")
         inferred = [each.name for each in prepared.get_parameters()]
         if len(inferred) != len(sql.names):
-            message = "the server found other parameters in it than we did; write it more plainly"
+            message = "PostgreSQL and GarbageTruck count different numbers of parameters in this SQL; simplify it"
             raise AttemptError(message, retryable=False)
-        bound = tuple((name, self._convert(name, type_)) for name, type_ in zip(sql.names, inferred, strict=True))
+        bound = tuple(
+            (name, self._get_parameter_converter(name, type_)) for name, type_ in zip(sql.names, inferred, strict=True)
+        )
         return Prepared(prepared, bound)
 
-    async def try_out(self, sql: SqlText, values: Mapping[str, str]) -> Touched | None:
-        """Run a step under EXPLAIN, and undo it. None if its rows make it fail, as by a duplicate key."""
+    async def run_and_roll_back(self, sql: SqlText, values: Mapping[str, str]) -> Touched | None:
+        """Run a step under EXPLAIN ANALYZE, roll it back to a savepoint, and return its row counts.
+
+        Return None if the step fails because of its data, for example with a duplicate key.
+        """
         touched = None
         await self._connection.execute("SAVEPOINT trial")
         prepared = await self.prepare(sql, explained=True)
-        with suppress(*_OF_VALUES):
+        with suppress(*_VALUE_ERRORS):
             touched = await prepared.change(values)
         await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
         return touched
 
-    async def change_counters(self) -> Counter[int]:
-        """For each table in use, by its oid: a number that rises with each row that this session deletes or updates."""
+    async def read_change_counters(self) -> Counter[int]:
+        """Return this session's count of deleted and updated rows for each table in use, by table OID.
+
+        Only the difference between two calls is meaningful.
+        """
         return Counter(dict(await self._connection.fetch(_CHANGE_COUNTERS)))
 
-    async def rehearse(self, sql: SqlText) -> None:
-        """Plan a statement without running it. That detects missing privileges."""
+    async def check_privileges(self, sql: SqlText) -> None:
+        """Plan a statement with EXPLAIN, without running it, to detect missing privileges."""
         explain = await self._connection.prepare(f"EXPLAIN {sql.text}")
         await explain.fetch(*(None for _ in sql.names))
 
     async def check_snapshot(self) -> None:
-        """Raise `ConflictError` if the statements so far may have missed rows. Their locks prevent a later rewrite."""
+        """Raise `ConflictError` if a table in use was rewritten or replaced after the transaction's snapshot.
+
+        The statements may then have missed rows. A rewrite after this check is impossible, because the transaction
+        holds locks on those tables.
+        """
         if (name := await self._connection.fetchval(_REWRITTEN)) is not None:
             raise ConflictError(f"{name} was rewritten or replaced during the transaction, which was rolled back")
 
     async def read_database_id(self) -> str:
-        """Empty if the server withholds it."""
-        if not await self._connection.fetchval(_MAY_IDENTIFY):  # each refusal would go to the server's log
+        """Return the database's unique id, or "" if the server does not let this account read it."""
+        # The privilege is checked first, because the server would log an error for every denied query.
+        if not await self._connection.fetchval(_MAY_IDENTIFY):
             return ""
         try:
             return str(await self._connection.fetchval(DATABASE_ID))
         except (asyncpg.InsufficientPrivilegeError, asyncpg.UndefinedFunctionError, asyncpg.FeatureNotSupportedError):
             return ""
 
-    def _convert(self, name: str, inferred: str) -> Convert:
+    def _get_parameter_converter(self, name: str, inferred: str) -> Convert:
+        """Return the function that converts a parameter's text to the type that PostgreSQL inferred for it.
+
+        Raise `AttemptError` if the parameter cannot be bound to that type.
+        """
         kind = self._kinds.get(name)
         accepted = BUILT_IN[name] if kind is None else ACCEPTED[kind]
         if inferred not in accepted:
@@ -167,59 +205,70 @@ class Transaction:
 
 
 class Prepared:
-    """A prepared statement, valid until its transaction runs another one."""
+    """A prepared statement. It is valid only until its transaction runs another statement."""
 
     def __init__(self, prepared: Any, bound: tuple[tuple[str, Convert], ...]) -> None:
         self._prepared = prepared
         self._bound = bound
 
     async def change(self, values: Mapping[str, str]) -> Touched:
-        """Run it as a step."""
-        answer = await self._prepared.fetch(*self._arguments(values))
+        """Execute the statement with these parameter values, and return the numbers of rows that it affected."""
+        answer = await self._prepared.fetch(*self._convert_arguments(values))
         verb, *counts = self._prepared.get_statusmsg().split()
         if verb != "EXPLAIN":
-            return Touched(int(counts[-1]), ((verb, int(counts[-1])),))
+            rows = int(counts[-1])
+            return Touched(rows, ((verb, rows),))
         plans = [each["Plan"] for each in json.loads(answer[0][0]) if "Plan" in each]
-        rows = max(map(_rows_of, plans), default=0)
-        parts = tuple((each["Operation"].upper(), _rows_of(each)) for each in _nodes_in(plans, "ModifyTable"))
-        limited_rows = max((round(each["Actual Rows"]) for each in _nodes_in(plans, "Limit")), default=0)
+        rows = max(map(_count_plan_rows, plans), default=0)
+        parts = tuple(
+            (each["Operation"].upper(), _count_plan_rows(each)) for each in _find_plan_nodes(plans, "ModifyTable")
+        )
+        limited_rows = max((round(each["Actual Rows"]) for each in _find_plan_nodes(plans, "Limit")), default=0)
         return Touched(rows, parts or (("SELECT", rows),), limited_rows)
 
-    async def rows(self, values: Mapping[str, str]) -> list[tuple[object, ...]]:
-        return [tuple(row) for row in await self._prepared.fetch(*self._arguments(values))]
+    async def fetch_rows(self, values: Mapping[str, str]) -> list[tuple[object, ...]]:
+        return [tuple(row) for row in await self._prepared.fetch(*self._convert_arguments(values))]
 
-    async def first_row(self, values: Mapping[str, str]) -> tuple[object, ...] | None:
-        row = await self._prepared.fetchrow(*self._arguments(values))
+    async def fetch_first_row(self, values: Mapping[str, str]) -> tuple[object, ...] | None:
+        row = await self._prepared.fetchrow(*self._convert_arguments(values))
         return None if row is None else tuple(row)
 
-    def _arguments(self, values: Mapping[str, str]) -> list[object]:
+    def _convert_arguments(self, values: Mapping[str, str]) -> list[object]:
         return [convert(values[name]) for name, convert in self._bound]
 
 
-def _nodes_in(nodes: list[Any], node_type: str) -> Iterator[Any]:
-    """A plan's nodes of one type. The parts of a WITH come in their order, and before its main statement."""
+def _find_plan_nodes(nodes: list[Any], node_type: str) -> Iterator[Any]:
+    """Yield all nodes of one type in an EXPLAIN plan.
+
+    The parts of a WITH clause are yielded in order, before the main statement.
+    """
     for node in nodes:
-        yield from _nodes_in(node.get("Plans", []), node_type)
+        yield from _find_plan_nodes(node.get("Plans", []), node_type)
         if node["Node Type"] == node_type:
             yield node
 
 
-def _rows_of(node: Any) -> int:
-    """Count a plan node's rows. A change without RETURNING has no output, so its input serves as an upper bound."""
+def _count_plan_rows(node: Any) -> int:
+    """Return the number of rows that an EXPLAIN plan node processed.
+
+    A modification without RETURNING outputs no rows, so the number of its input rows is used as an upper bound.
+    """
     if node["Node Type"] == "ModifyTable" and not node.get("Output"):
-        return sum(_rows_of(each) for each in node["Plans"] if each["Parent Relationship"] in ("Outer", "Member"))
+        return sum(
+            _count_plan_rows(each) for each in node["Plans"] if each["Parent Relationship"] in ("Outer", "Member")
+        )
     return round(float(node["Actual Rows"] * node["Actual Loops"]))
 
 
 class Connections:
-    """A handler's connection pool. The constructor performs no I/O."""
+    """The PostgreSQL connection pool of one `sql` handler. The constructor performs no I/O."""
 
     def __init__(self, handler: str, options: SqlOptions) -> None:
         self._handler = handler
         self._password_file = options.password_file
         address = Address(options.dsn)
         statement_ms = parse_duration_ms(options.statement_timeout)
-        self._secrets: tuple[str, ...] = tuple(filter(None, [address.password]))
+        self._secrets: tuple[str, ...] = (address.password,) if address.password else ()
         pooled = PoolSettings(
             address=address,
             read_password=self._read_password if options.password_file else None,
@@ -228,39 +277,43 @@ class Connections:
             connect_timeout_s=parse_duration_ms(options.connect_timeout) / 1_000,
             answer_timeout_s=statement_ms / 1_000 + ANSWER_MARGIN_S,
             writable=True,
-            harmless=(*_OF_ROWS, AttemptError, Keep, NotStarted, NotYet),
+            harmless=(*_ROW_ERRORS, AttemptError, Keep, NotStarted, NotYet),
             resets_sessions=True,
             in_transaction={
                 "statement_timeout": str(statement_ms),
                 "lock_timeout": str(parse_duration_ms(options.lock_timeout)),
                 # A paused leader must not hold its locks for long.
                 "idle_in_transaction_session_timeout": str(statement_ms),
-                "extra_float_digits": "1",  # the default; below it, two numbers can be observed as the same text
-                "row_security": "on" if options.row_security else "off",  # off: an error rather than fewer rows
-                "standard_conforming_strings": "on",  # `read_sql` assumes this
+                # This is PostgreSQL's default. With a lower value, two different floats can print as the same text.
+                "extra_float_digits": "1",
+                # With "off", a row security policy causes an error instead of silently hiding rows.
+                "row_security": "on" if options.row_security else "off",
+                "standard_conforming_strings": "on",  # the tokenizer in `read_sql` depends on this setting
             },
         )
         self._pool = Pool(pooled)
         self.database_id = ""
-        """What `identify` returned last."""
+        """The database's id from the latest call of `identify`. Empty if it is unknown."""
         self._transactions = 0
-        """Those that run, or wait for a connection."""
+        """The number of transactions that are running or waiting for a connection."""
         self._is_identified = False
-        """Whether `identify` has returned, and every transaction since has passed its check."""
+        """True if `identify` has succeeded, and every later transaction has passed its check of the server."""
 
     async def open(self) -> None:
-        """Connects to nothing yet."""
+        """Open the pool. No connection is made until the first transaction."""
         await self._pool.open()
 
     async def close(self) -> None:
         await self._pool.close()
 
     async def identify(self) -> str:
-        """Return the database's id, or "" if the server withholds it. Raises `AttemptError` and `WrongStore`.
+        """Return the database's id, or "" if the account may not read it. May raise `AttemptError` or `WrongStore`.
 
-        While transactions run, their own checks answer for it. So it does not wait behind them for a connection.
+        While other transactions are running, the cached id is returned, because each of them verifies it. That way,
+        this call does not queue behind them for a connection.
         """
-        if not (self._is_identified and self._transactions):
+        is_cached_id_verified = self._is_identified and self._transactions > 0
+        if not is_cached_id_verified:
             async with self.transaction({}, readonly=True) as transaction:
                 found = await transaction.read_database_id()
             self.database_id = found
@@ -271,77 +324,96 @@ class Connections:
     async def transaction(
         self, kinds: Mapping[str, ParameterKind], *, readonly: bool = False, database_id: str = ""
     ) -> AsyncIterator[Transaction]:
-        """One transaction, committed when the block ends, and rolled back when anything is raised in it.
+        """Open a transaction, which is committed when the `with` block ends, and rolled back if the block raises.
 
-        Raises `AttemptError`, and `WrongStore` on a standby or in another database than one that is given. What the
-        block raises of its own comes through.
+        Database errors are raised as `AttemptError`. `WrongStore` is raised if the server is a standby, or if
+        `database_id` is given and does not match. Other exceptions from the block propagate unchanged.
         """
-        begun = committing = False
+        begun = False
+        committing = False
         self._transactions += 1
         try:
-            # Where there are more attempts than connections, they wait for each other until their own deadline.
+            # If all connections are busy, this waits for one until the attempt's deadline cancels it.
             async with self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id) as connection:
                 begun = True
                 yield Transaction(connection, kinds)
                 committing = True
         except Exception as error:
-            self._is_identified &= begun
+            if not begun:
+                self._is_identified = False
             if isinstance(error, WrongServerError):
                 raise WrongStore(str(error)) from None
-            failure = self._failure(error)
+            failure = self._translate_error(error)
             if failure is None:
                 raise
-            if committing and not isinstance(error, _OF_ROWS):  # a deferred constraint answers the commit with these
+            # A row error during the commit, as from a deferred constraint, proves that the commit was rejected.
+            if committing and not isinstance(error, _ROW_ERRORS):
                 failure = CommitUnknownError(str(failure), retryable=failure.retryable, of_target=failure.of_target)
-            raise failure from None  # the cause may contain a secret
+            raise failure from None  # the original exception may contain a secret
         finally:
             self._transactions -= 1
 
     def _read_password(self) -> str:
-        """Runs on the loop, since the file is small and local."""
+        """Read the password file, and remember the password so that errors can hide it.
+
+        This runs on the event loop, which is acceptable because the file is small and local.
+        """
         password = read_password(self._handler, self._password_file)
         self._secrets = (password,)
         return password
 
-    def _failure(self, error: BaseException) -> AttemptError | None:
-        """Translate an error. None if it does not come from the database."""
+    def _translate_error(self, error: BaseException) -> AttemptError | None:
+        """Convert a database or connection error into an `AttemptError`. Return None for any other exception."""
         match error:
             case asyncpg.ClientConfigurationError():
-                return self._redacted(error)
+                return self._build_redacted_error(error)
             case asyncpg.InterfaceError() if isinstance(error, ValueError):
-                return self._redacted(error, retryable=False, of_target=True)  # the driver cannot bind a value
+                return self._build_redacted_error(
+                    error, retryable=False, of_target=True
+                )  # the driver cannot bind a value
             case asyncpg.LockNotAvailableError():
-                # A table is locked while a text is parsed, so that error has a position in the text; a row's has none.
-                return self._redacted(error, of_target=not (error.position or error.internal_position))
+                # Table locks are taken during parsing, so their timeouts have a position in the SQL. Row locks do not.
+                is_table_lock = error.position or error.internal_position
+                return self._build_redacted_error(error, of_target=not is_table_lock)
             case asyncpg.QueryCanceledError():
-                return self._timeout(error)
+                return self._translate_timeout(error)
             case asyncpg.PostgresError():
-                # Class 22 means a bad value. Any other error may be temporary, or can be repaired.
+                # SQLSTATE class 22 means an invalid value. Any other error may be temporary, or can be repaired.
                 retryable = not str(error.sqlstate or "").startswith("22")
-                return self._redacted(error, retryable=retryable, of_target=isinstance(error, _OF_ROWS))
+                return self._build_redacted_error(error, retryable=retryable, of_target=isinstance(error, _ROW_ERRORS))
             case TimeoutError():
                 return AttemptError("the database did not answer in time")
             case OSError() | asyncpg.InterfaceError() | asyncpg.InternalClientError() | EOFError():
-                return self._redacted(error)
+                return self._build_redacted_error(error)
             case HandlerSettingsError():
                 return AttemptError(str(error))
             case _:
                 return None
 
-    def _timeout(self, error: Any) -> AttemptError:
-        """Name the likely cause of a timeout. One in a foreign key's query does not concern other statements."""
+    def _translate_timeout(self, error: Any) -> AttemptError:
+        """Convert a statement timeout into an `AttemptError` that names its likely cause.
+
+        A timeout in a foreign key check is blamed on this target only, because it does not affect other statements.
+        """
         query = _FOREIGN_KEY_QUERY.search(error.context or "")
         if query is None:
-            return with_advice(self._redacted(error), advice.ADD_AN_INDEX)
+            return with_advice(self._build_redacted_error(error), advice.ADD_AN_INDEX)
         columns = ", ".join(_FOREIGN_KEY_COLUMN.findall(query["condition"]))
-        return with_advice(self._redacted(error, of_target=True), advice.index_foreign_key(query["table"], columns))
+        return with_advice(
+            self._build_redacted_error(error, of_target=True), advice.index_foreign_key(query["table"], columns)
+        )
 
-    def _redacted(self, error: BaseException, *, retryable: bool = True, of_target: bool = False) -> AttemptError:
+    def _build_redacted_error(
+        self, error: BaseException, *, retryable: bool = True, of_target: bool = False
+    ) -> AttemptError:
+        """Convert an exception into an `AttemptError` with a short message that hides passwords and failing rows."""
         state = str(getattr(error, "sqlstate", None) or "")
-        said = str(error)
+        message = str(error)
         if isinstance(error, asyncpg.IntegrityConstraintViolationError) and error.detail:
-            said = said.replace(error.detail, HIDDEN)  # it may be the whole row
-        said = without_secrets(" ".join(said.split()) or type(error).__name__, self._secrets)
-        said = said[:MESSAGE_CHARACTERS_MAX] + (f" ({state})" if state else "")
+            message = message.replace(error.detail, HIDDEN)  # the detail may quote the whole row
+        message = without_secrets(" ".join(message.split()) or type(error).__name__, self._secrets)
+        message = message[:MESSAGE_CHARACTERS_MAX]
+        if state:
+            message += f" ({state})"
         kind = _ERROR_TYPES.get(type(error), AttemptError)
-        return kind(said, retryable=retryable, of_target=of_target)
+        return kind(message, retryable=retryable, of_target=of_target)

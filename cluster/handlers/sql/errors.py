@@ -1,20 +1,23 @@
-"""The failures of a transaction that the handler tells apart. They need no driver."""
+"""The kinds of transaction failure that the `sql` handler distinguishes. This module does not import the driver."""
 
 from garbagetruck.cluster.handlers import AttemptError
 
 
 class ConflictError(AttemptError):
-    """The transaction was rolled back because of a concurrent one. It can be repeated."""
+    """The transaction was rolled back because of a conflict with a concurrent transaction. It can be retried."""
 
 
 class CommitUnknownError(AttemptError):
-    """The commit was sent, and may have taken effect. After any other error nothing has changed."""
+    """The commit was sent, but it is unknown whether it took effect.
+
+    All other errors mean that nothing was committed.
+    """
 
 
 class LeftoverError(AttemptError):
-    """The steps have left rows: `observe` still finds them, or a foreign key refers to a deleted row."""
+    """Rows remain after the cleanup's steps: the `observe` query still finds them, or they reference a deleted row."""
 
 
 def with_advice(error: AttemptError, advice: str) -> AttemptError:
-    """The same failure, with a remedy at the end of its message."""
+    """Return a copy of the error with `advice` appended to its message."""
     return type(error)(f"{error}; {advice}", retryable=error.retryable, of_target=error.of_target)

@@ -1,17 +1,18 @@
-"""The `sql` handler: an attempt commits the operator's statements in one transaction, or in batches (batching.py).
+"""The `sql` handler. An attempt runs the operator's SQL in one transaction, or in several batches (see batching.py).
 
-The database fences (I1, I5):
+These mechanisms keep a late attempt from deleting newer rows (I1, I5):
 
-- A step that compares a column with `:fencing_token` touches nothing that was written under a later lease.
-- `observe` runs again in the transaction, and must find the identity that the claim committed. All statements see one
-  snapshot (connections.py).
-- After a conflict the transaction is repeated from its beginning, so it compares again.
-- `keep_if` is asked first (I14). A confirmation that its snapshot misses either conflicts with the step that deletes
-  the row, so that `keep_if` is asked again, or waits for that step and then finds no row.
+- A step that compares a column with `:fencing_token` touches no row that was written under a later lease.
+- The `observe` query runs again in the transaction, and must find the identity that the claim committed. All statements
+  see one snapshot (see connections.py).
+- After a conflict, the whole transaction is retried, so the identity is compared again.
+- The `keep_if` query runs first (I14). If the application makes a row permanent after the snapshot was taken, its
+  update either conflicts with the step that deletes the row, so that `keep_if` runs again, or waits for that step and
+  then finds no row.
 
 Invariants:
 
-- Each step stays within its bounds of rows. Without `batches_max`, all steps are committed or none.
+- Each step stays within its `rows_min` and `rows_max`. Without `batches_max`, either all steps are committed or none.
 - `may_proceed` is checked before each step and before the commit.
 - A client's value is never part of a statement's text.
 
@@ -44,9 +45,16 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
 from garbagetruck.cluster.handlers.sql.batching import BatchedAttempt
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, LeftoverError, with_advice
-from garbagetruck.cluster.handlers.sql.options import SCHEME, Catalogue, SqlOptions, Statement, read_password, stores_of
+from garbagetruck.cluster.handlers.sql.options import (
+    SCHEME,
+    Catalogue,
+    SqlOptions,
+    Statement,
+    describe_stores,
+    read_password,
+)
 from garbagetruck.cluster.handlers.sql.steps import run_steps
-from garbagetruck.cluster.handlers.sql.transactions import transact
+from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Connections
@@ -55,7 +63,7 @@ CHECK_TIMEOUT_S = 20.0
 
 
 class SqlHandler(Handler):
-    """Runs registered statements in one database."""
+    """A cleanup handler that runs the operator's configured statements in one PostgreSQL database."""
 
     scheme: ClassVar[str] = SCHEME
 
@@ -63,26 +71,29 @@ class SqlHandler(Handler):
         self._name = name
         self._options = options
         self._catalogue = catalogue
-        self._stores = stores_of(options, catalogue)
+        self._stores = describe_stores(options, catalogue)
         self._run_blocking = run_blocking
         self._connections: Connections | None = None
 
     @override
     def check(self) -> Sequence[str]:
-        """Connects, and has the server read every statement. Blocks, and must not be called on a loop."""
-        return asyncio.run(self._check())
+        """Connect to the database, have it parse and plan every statement, and return the problems found.
+
+        This blocks, and must not be called from an event loop.
+        """
+        return asyncio.run(self._find_all_problems())
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        return self._catalogue.target(parameters)
+        return self._catalogue.canonical_target(parameters)
 
     @override
     def fences(self, parameters: Mapping[str, str]) -> bool:
-        return self._catalogue.find(parameters).is_fenced
+        return self._catalogue.find_statement(parameters).is_fenced
 
     @override
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
-        return self._catalogue.find(parameters).keep_if is not None
+        return self._catalogue.find_statement(parameters).keep_if is not None
 
     @override
     def list_stores(self) -> Sequence[Store]:
@@ -97,16 +108,20 @@ class SqlHandler(Handler):
     @override
     async def start(self) -> None:
         await self._run_blocking(self._check_password_file)  # report a bad file now, not at the first cleanup
-        self._connections = await self._run_blocking(self._make_connections)
+        self._connections = await self._run_blocking(self._create_connections)
         await self._connections.open()
 
     @override
     async def probe(self) -> None:
-        """One statement that can run is enough: the others fail by themselves, and change nothing."""
+        """Raise `AttemptError` unless the database accepts at least one configured statement.
+
+        One valid statement is enough, because an invalid statement fails only its own cleanups, and changes nothing.
+        """
         assert self._connections is not None, "the handler was started"
         problems: list[str] = []
         for statement in self._catalogue.statements.values():
-            if not (found := await _problems_with(self._connections, statement)):
+            found = await _find_statement_problems(self._connections, statement)
+            if not found:
                 return
             problems += found
         raise AttemptError("; ".join(problems))
@@ -120,34 +135,41 @@ class SqlHandler(Handler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        statement = self._catalogue.find(parameters)
+        statement = self._catalogue.find_statement(parameters)
         identity = NOT_OBSERVED
         if statement.queries:
             assert self._connections is not None, "the handler was started"
-            work = partial(queries.observe, statement, statement.values(parameters))
-            identity = await transact(self._connections, statement, work)
+            work = partial(queries.observe_target, statement, statement.normalize_values(parameters))
+            identity = await run_transaction_with_retries(self._connections, statement, work)
         return BatchedIdentity(identity, statement.batches_max) if statement.batches_max else identity
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        """With batches, `untouched` speaks of the last transaction. The executor adds what the call's tally shows."""
-        statement = self._catalogue.find(call.parameters)
-        try:
-            return await self._run(statement, call)
-        except NotYet as answer:  # the reason came up since the claim
-            return CleanupResult.accepted(str(answer), again_in_s=answer.again_in_s, put_off=True, untouched=True)
-        except AttemptError as error:
-            return _with_likely_cause(statement, error).result(untouched=not isinstance(error, CommitUnknownError))
+        """Run the statement that the cleanup names, and return the attempt's result.
 
-    async def _run(self, statement: Statement, call: CleanupCall) -> CleanupResult:
+        For a batched statement, the result's `untouched` flag covers only the last transaction. The executor accounts
+        for earlier batches through the call's tally.
+        """
+        statement = self._catalogue.find_statement(call.parameters)
+        try:
+            return await self._run_statement(statement, call)
+        except NotYet as wait:  # the `unless` query has found a reason to wait that arose after the claim
+            return CleanupResult.accepted(str(wait), again_in_s=wait.again_in_s, put_off=True, untouched=True)
+        except AttemptError as error:
+            may_have_committed = isinstance(error, CommitUnknownError)
+            return _add_limit_advice(statement, error).result(untouched=not may_have_committed)
+
+    async def _run_statement(self, statement: Statement, call: CleanupCall) -> CleanupResult:
         assert self._connections is not None, "the handler was started"
         if statement.batches_max:
             return await BatchedAttempt(self._connections, statement, call).run()
-        result = await transact(self._connections, statement, partial(run_steps, statement, call), call)
+        result = await run_transaction_with_retries(
+            self._connections, statement, partial(run_steps, statement, call), call
+        )
         assert isinstance(result, CleanupResult), "only a batched step is left unfinished"
         return result
 
-    def _make_connections(self) -> Connections:
+    def _create_connections(self) -> Connections:
         with importing_libraries():
             from garbagetruck.cluster.handlers.sql.connections import Connections
         return Connections(self._name, self._options)
@@ -156,43 +178,47 @@ class SqlHandler(Handler):
         if self._options.password_file:
             read_password(self._name, self._options.password_file)
 
-    async def _check(self) -> list[str]:
+    async def _find_all_problems(self) -> list[str]:
         problems: list[str] = []
         try:
-            connections = self._make_connections()
+            connections = self._create_connections()
             async with AsyncExitStack() as opened, asyncio.timeout(CHECK_TIMEOUT_S):
                 opened.push_async_callback(connections.close)
                 await connections.open()
                 self._check_password_file()
                 for statement in self._catalogue.statements.values():
-                    problems += await _problems_with(connections, statement)
+                    problems += await _find_statement_problems(connections, statement)
         except (AttemptError, HandlerSettingsError, WrongStore) as error:
             problems.append(str(error))
         except TimeoutError:
-            problems.append(f"the database did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached")
+            problems.append(f"the database did not answer in {CHECK_TIMEOUT_S:g} s; check that it is reachable")
         return problems
 
 
-async def _problems_with(connections: Connections, statement: Statement) -> list[str]:
-    """Return the server's error for each text of a statement. Raise errors that concern the whole database."""
+async def _find_statement_problems(connections: Connections, statement: Statement) -> list[str]:
+    """Have the database validate each step and query of a statement, and return the error messages.
+
+    An error that affects the whole database is raised instead.
+    """
     texts = [(step.name, step.sql) for step in statement.steps]
     texts += statement.queries.items()
     problems = []
     async with connections.transaction(statement.parameters, readonly=True) as transaction:
-        await transaction.check_snapshot()  # so that an error below is the statement's
+        # This raises any general database error, so that the errors below can be blamed on the statement.
+        await transaction.check_snapshot()
     for option, sql in texts:
         try:
             async with connections.transaction(statement.parameters, readonly=True) as transaction:
                 await transaction.prepare(sql)
-                await transaction.rehearse(sql)
+                await transaction.check_privileges(sql)
         except AttemptError as error:
             problems.append(f"statements.{statement.name}.{option}: {error}")
     return problems
 
 
-def _with_likely_cause(statement: Statement, error: AttemptError) -> AttemptError:
-    """Where rows are left, point at a step that has a LIMIT and runs only once."""
-    limited = next((each for each in statement.steps if each.single_limit is not None), None)
+def _add_limit_advice(statement: Statement, error: AttemptError) -> AttemptError:
+    """If the error is about leftover rows and an unbatched step has a LIMIT, add advice that names that step."""
+    limited = next((each for each in statement.steps if each.unbatched_limit is not None), None)
     if limited is None or not isinstance(error, LeftoverError):
         return error
     return with_advice(error, f"{limited.name} has a LIMIT: {advice.REPEAT_IT}")

@@ -1,6 +1,6 @@
-"""Finds rows that a step has left behind its LIMIT, so that they are not called deleted (I13).
+"""Detects rows that a step left undeleted because of its LIMIT, so that the cleanup is not reported as done (I13).
 
-It runs the step once more as a trial, which is rolled back. A trial that fails proves nothing.
+The step is run once more as a trial, which is rolled back. A trial that fails proves nothing, and is ignored.
 """
 
 from __future__ import annotations
@@ -14,47 +14,51 @@ if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
 
 
-async def is_stuck(step: Step, values: Mapping[str, str], transaction: Transaction) -> bool:
-    """Whether a batched step that has touched no row still selects some. They would hide the rows behind them."""
-    trial = await transaction.try_out(step.sql, values)
+async def is_batch_stuck(step: Step, values: Mapping[str, str], transaction: Transaction) -> bool:
+    """Return True if a batched step still selects rows, although its last run changed none.
+
+    Such rows fill the step's LIMIT in every batch, so the rows after them would never be reached.
+    """
+    trial = await transaction.run_and_roll_back(step.sql, values)
     if trial is None:
         return False
     is_limit_full = len(step.limits) == 1 and trial.limited_rows >= step.full_batch_rows
-    return is_limit_full or trial.removed > 0
+    return is_limit_full or trial.removed_rows > 0
 
 
 class Leftovers:
-    """The steps without `batches_max` that have stopped at their LIMIT, in one transaction.
+    """Tracks the unbatched steps of one transaction that reached their LIMIT, and may have left rows undeleted.
 
-    That is no error yet, since a later step or its cascade may delete the rest. So such a step is tried again at the
-    end. But if it finds its rows by their parent, it is blind once that is gone. The database's counters then show
-    whether the later steps have changed enough rows in its tables.
+    Reaching the LIMIT is not yet an error, because a later step or a cascade may delete the remaining rows. So the step
+    gets another trial run after the last step. That run finds nothing if the step selects rows through a parent row
+    that has since been deleted. For that case, PostgreSQL's row change counters show whether the later steps have
+    changed enough rows in the step's tables.
     """
 
     def __init__(self, transaction: Transaction, values: Mapping[str, str]) -> None:
         self._transaction = transaction
         self._values = values
         self._suspects: dict[Step, dict[int, int]] = {}
-        """For each such step, what the `change_counters` of its tables reach if the rows of its trial really go."""
+        """For each step that left rows, the value that each table's change counter reaches once they are deleted."""
 
-    async def note(self, step: Step, touched: Touched) -> None:
-        """Look at a step that has just run."""
-        if step.single_limit is None or touched.removed < max(1, step.single_limit):
+    async def record_step(self, step: Step, touched: Touched) -> None:
+        """Record a step that has just run, if it reached its LIMIT and a trial run finds more rows."""
+        if step.unbatched_limit is None or touched.removed_rows < max(1, step.unbatched_limit):
             return
-        before = await self._transaction.change_counters()
-        if await self._finds_more(step):
-            after = await self._transaction.change_counters()
+        before = await self._transaction.read_change_counters()
+        if await self._has_more_rows(step):
+            after = await self._transaction.read_change_counters()
             self._suspects[step] = {table: after[table] + rows for table, rows in (after - before).items()}
 
-    async def find(self) -> Step | None:
-        """After the last step, return one whose rows are still there."""
+    async def find_incomplete_step(self) -> Step | None:
+        """Return a step whose leftover rows still exist, or None. Call this after the last step has run."""
         for step, needed in self._suspects.items():
-            now = await self._transaction.change_counters()
-            have_too_few_gone = bool(needed) and all(now[table] < count for table, count in needed.items())
-            if have_too_few_gone or await self._finds_more(step):
+            now = await self._transaction.read_change_counters()
+            too_few_rows_changed = bool(needed) and all(now[table] < count for table, count in needed.items())
+            if too_few_rows_changed or await self._has_more_rows(step):
                 return step
         return None
 
-    async def _finds_more(self, step: Step) -> bool:
-        trial = await self._transaction.try_out(step.sql, self._values)
-        return trial is not None and trial.removed > 0
+    async def _has_more_rows(self, step: Step) -> bool:
+        trial = await self._transaction.run_and_roll_back(step.sql, self._values)
+        return trial is not None and trial.removed_rows > 0

@@ -1,10 +1,13 @@
-"""Reads and checks an `sql` handler's options, finds the statement that a client names, and derives its target.
+"""Parses and validates an `sql` handler's options, finds the statement that a cleanup names, and derives its target.
+
+A *statement* is a named cleanup that the operator configures. It consists of SQL *steps*, and optional read-only
+queries. A statement is *fenced* if a late attempt cannot delete rows that were re-created in the meantime.
 
 Invariants:
 
 - An address on another host must state its TLS mode. No error and no `repr` contains the address or the password.
 - A client chooses only a statement's name and its values. Every placeholder is declared.
-- A statement without a fence is refused, unless the operator marks it `unfenced`.
+- A statement that is not fenced is rejected, unless the operator marks it `unfenced`.
 
 Must not know: connections.
 """
@@ -47,60 +50,75 @@ PASSWORD_BYTES_MAX = 4_096
 STEP_ROWS_MAX_DEFAULT = 1
 
 _TLS_MODES = ("disable", "require", "verify-ca", "verify-full")
-_TLS_REMEDY = "append sslmode=verify-full&sslrootcert=FILE; sslmode=disable says that you mean plain text"
+_TLS_REMEDY = "append sslmode=verify-full&sslrootcert=FILE; to connect without TLS, append sslmode=disable"
 
 
 class StepOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One statement of a transaction."""
+    """The configuration of one SQL command that a cleanup runs, with limits on the rows that it may affect."""
 
     sql: str
     rows_min: int = 0
-    """With fewer rows everything is rolled back, and the cleanup becomes a dead letter."""
+    """The minimum number of rows that the step must affect.
+
+    With fewer rows, the transaction is rolled back and the cleanup becomes a dead letter, which is not retried.
+    """
     rows_max: int = STEP_ROWS_MAX_DEFAULT
-    """Likewise with more."""
+    """The maximum number of rows that the step may affect.
+
+    With more rows, the transaction is rolled back and the cleanup becomes a dead letter, which is not retried.
+    """
     batches_max: int | None = None
-    """If set, the step commits and repeats until it touches no row. It may commit this often."""
+    """If set, the step is committed and repeated until it affects no rows, for at most this many batches."""
 
 
 class StatementOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What a client may name."""
+    """The configuration of one named SQL cleanup, which clients select with the `statement` parameter."""
 
     steps: list[StepOptions]
-    """In this order. They share one transaction, unless one has `batches_max`."""
+    """The SQL commands to run, in order. They share one transaction, unless a step has `batches_max`."""
     parameters: dict[str, ParameterKind] = {}
-    """What the client gives, all of it required."""
+    """The name and type of each parameter that a client must supply. All parameters are required."""
     target: str = ""
-    """Which of them say what would be touched, as in `uploads/:id`; by default the statement's name and all of them."""
+    """A path template that identifies the rows to be deleted, such as `uploads/:id`.
+
+    The default is the statement's name, followed by all of its parameters.
+    """
     observe: str = ""
-    """Selects what is to be removed: compared before, and empty afterwards."""
+    """A query that selects the rows to be deleted.
+
+    Its result must be unchanged when the steps start, and empty when they have finished.
+    """
     keep_if: str = ""
-    """Selects a row if the application has made the resource permanent."""
+    """A query that returns a row if the application has made the resource permanent, so that it must not be deleted."""
     unless: str = ""
-    """Selects a reason why the cleanup has to wait; without a row it goes ahead."""
+    """A query that returns a row with a reason if the cleanup must wait. If it returns no row, the cleanup proceeds."""
     unless_every: str = "5m"
-    """How long it waits before `unless` is asked again."""
+    """How long a waiting cleanup pauses before it runs the `unless` query again."""
     unfenced: bool = False
-    """Whether the operator accepts that nothing fences this statement."""
+    """Whether the operator accepts that a late run of this statement could delete re-created rows."""
 
 
 class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The options of an `sql` handler."""
 
     dsn: str
-    """As libpq's: `postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
+    """The libpq connection URI, such as `postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
     statements: dict[str, StatementOptions]
     password_file: str = ""
-    """Holds the password and nothing else; read for every new connection, so that it may change meanwhile."""
+    """A file that contains only the password. It is read for every new connection, so the password can be rotated."""
     database: str = ""
-    """What the database is called in targets; by default as the handler. Handlers of one database share a name."""
+    """The database's name in cleanup targets. The default is the handler's name.
+
+    Handlers that use the same database must use the same name.
+    """
     connections_max: int = 4
     connect_timeout: str = "5s"
-    """For TCP, TLS and log-in together."""
+    """The total timeout for opening a connection, including TCP, TLS and authentication."""
     lock_timeout: str = "2s"
     statement_timeout: str = "10s"
-    """The server cancels a statement, or an idle transaction, after this time."""
+    """The time after which the server cancels a running statement, or ends an idle transaction."""
     row_security: bool = False
-    """Whether the database's policies may hide rows from the account. A hidden row counts as already gone."""
+    """Whether row-level security policies may hide rows from the handler. A hidden row counts as already deleted."""
 
     @override
     def __repr__(self) -> str:
@@ -108,7 +126,7 @@ class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
 
 def read_password(handler: str, path: str) -> str:
-    """Read a password file, without its line's end. Raises `HandlerSettingsError`."""
+    """Read a password file, without its trailing newline. Raise `HandlerSettingsError` if it is unusable."""
     try:
         password = read_secret(path)
     except FileError as error:
@@ -120,7 +138,7 @@ def read_password(handler: str, path: str) -> str:
 
 
 def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
-    """Read and check the options. Performs no I/O. Raises `HandlerSettingsError`."""
+    """Parse and validate an `sql` handler's options, without I/O. Raise `HandlerSettingsError` if they are invalid."""
     read = read_options(handler, options, SqlOptions)
     for name in read.statements:
         for query in ("observe", "keep_if", "unless"):
@@ -139,24 +157,25 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
 def _check_address(handler: str, options: SqlOptions) -> None:
     remedy = "write postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE"
 
-    def wrong(problem: str, remedy: str = remedy) -> HandlerSettingsError:
+    def build_dsn_error(problem: str, remedy: str = remedy) -> HandlerSettingsError:
         return HandlerSettingsError(handler, "dsn", problem, remedy)
 
     try:
         address = Address(options.dsn)
     except ValueError as error:
-        raise wrong(str(error)) from None
+        raise build_dsn_error(str(error)) from None
     if address.is_malformed:
-        raise wrong("is no address of a PostgreSQL server")
+        raise build_dsn_error("is not a valid PostgreSQL address")
     hosts = [host.name or "" for host in address.hosts]
     if not address.user or not address.database or not all(hosts):
-        # What is left out would come from the process's environment, and differ from node to node.
-        raise wrong("names no user, no host or no database")
+        # The driver would take a missing part from environment variables, which can differ between nodes.
+        raise build_dsn_error("names no user, no host or no database")
     mode = address.for_driver.get("sslmode")
     if mode not in (None, *_TLS_MODES):
-        raise wrong("has an sslmode that is unknown or falls back to plain text", _TLS_REMEDY)
-    if mode is None and not all(is_loopback(host) or host.startswith("/") for host in hosts):
-        raise wrong("connects to another machine and has no sslmode", _TLS_REMEDY)
+        raise build_dsn_error("has an sslmode that is unknown or falls back to plain text", _TLS_REMEDY)
+    is_local = all(is_loopback(host) or host.startswith("/") for host in hosts)
+    if mode is None and not is_local:
+        raise build_dsn_error("connects to another machine and has no sslmode", _TLS_REMEDY)
     if address.password is not None and options.password_file:
         raise HandlerSettingsError(
             handler, "password_file", "is set, but the dsn has a password, too", "remove it from the dsn"
@@ -176,7 +195,7 @@ UNLESS_EVERY_MS_MIN = 1_000
 UNLESS_EVERY_MS_MAX = 86_400_000
 
 STATEMENT = "statement"
-"""The parameter by which a client names a statement."""
+"""The name of the cleanup parameter with which a client selects one of the configured statements."""
 FENCING_TOKEN = "fencing_token"  # noqa: S105 - a parameter's name
 
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,62}", re.ASCII)
@@ -186,10 +205,10 @@ _READING = frozenset({"SELECT", "WITH"})
 
 @dataclass(frozen=True)
 class Step:
-    """One statement of a transaction, and how many rows it may touch."""
+    """One validated SQL command of a cleanup, with the limits on the rows that it may affect."""
 
     name: str
-    """As in `steps[0]`."""
+    """The step's path in the configuration, such as `steps[0]`, for use in messages."""
     sql: SqlText
     rows_min: int
     rows_max: int
@@ -205,48 +224,54 @@ class Step:
 
     @property
     def spares_newer_rows(self) -> bool:
-        """Whether it needs no `observe` as its fence."""
+        """True if the step cannot harm re-created rows even without an `observe` query.
+
+        That is the case if it uses `:fencing_token`, or only locks rows.
+        """
         return self.compares_token or self.only_locks
 
     @cached_property
     def limits(self) -> list[int]:
-        """Its LIMITs, except for those that pick a single row."""
+        """The row counts of the step's LIMIT clauses, excluding any `LIMIT 1`."""
         return [each for each in syntax.limits(self.sql) if each != 1]
 
     @cached_property
     def full_batch_rows(self) -> int:
-        """How many rows a batch has if more follow. It is at least 2, since one row may be that of a counter."""
+        """The number of rows in a full batch: the step's smallest literal LIMIT, or else `rows_max`.
+
+        It is at least 2, because a single changed row may be just a counter update.
+        """
         known = (each for each in self.limits if each != syntax.UNKNOWN_LIMIT)
         return max(2, min(known, default=self.rows_max))
 
     @cached_property
-    def single_limit(self) -> int | None:
-        """The LIMIT at which a step without batches may leave rows, if it has one."""
-        if self.batches_max is not None or not syntax.works_rows_off(self.sql):
+    def unbatched_limit(self) -> int | None:
+        """The step's LIMIT if the step runs only once, and may therefore leave rows undeleted. Otherwise None."""
+        if self.batches_max is not None or not syntax.advances_on_each_run(self.sql):
             return None
         return min(self.limits, default=None)
 
 
 @dataclass(frozen=True)
 class Statement:
-    """What a client names."""
+    """A validated SQL cleanup that clients can select by name, with its parameters, steps and read-only queries."""
 
     name: str
     parameters: Mapping[str, ParameterKind]
     target_parts: tuple[str, ...]
-    """Segments of the target: plain text, or a parameter's name behind a colon."""
+    """The segments of the target's path template. Each is literal text, or `:name` for a parameter."""
     observe: SqlText | None
-    """Selects what is there to be removed."""
+    """The query that selects the rows to be deleted."""
     steps: tuple[Step, ...]
     keep_if: SqlText | None
-    """Selects a row if the resource is permanent."""
+    """The query that returns a row if the resource has been made permanent."""
     unless: SqlText | None
-    """Selects a reason why the cleanup has to wait."""
+    """The query that returns a row with a reason if the cleanup must wait."""
     unless_every_s: float
 
     @property
     def queries(self) -> dict[str, SqlText]:
-        """The texts that only read, by their options' names."""
+        """The configured read-only queries (`observe`, `keep_if` and `unless`), by option name."""
         texts = {"observe": self.observe, "keep_if": self.keep_if, "unless": self.unless}
         return {option: text for option, text in texts.items() if text is not None}
 
@@ -256,22 +281,31 @@ class Statement:
 
     @cached_property
     def batches_max(self) -> tuple[int, ...]:
-        """That of each batched step. It is empty for a statement that is a single transaction."""
+        """The `batches_max` of each batched step, in order. Empty if the statement runs in a single transaction."""
         return tuple(step.batches_max for step in self.steps if step.batches_max is not None)
 
     @property
     def compares_tokens(self) -> bool:
+        """True if every step either uses `:fencing_token` or only locks rows."""
         return all(step.spares_newer_rows for step in self.steps)
 
     @cached_property
     def is_fenced(self) -> bool:
-        """Whether it spares re-created rows, by `observe` or by tokens. A count is no fence for batches."""
-        if self.observe is None or (self.batches_max and syntax.selects_only_counts(self.observe)):
+        """True if a late attempt cannot delete re-created rows, thanks to the `observe` query or to fencing tokens.
+
+        For a batched statement, an `observe` query that selects only a count is not sufficient.
+        """
+        if self.observe is None:
+            return self.compares_tokens
+        if self.batches_max and syntax.selects_only_counts(self.observe):
             return self.compares_tokens
         return True
 
-    def values(self, given: Mapping[str, str]) -> dict[str, str]:
-        """The client's values, each in its one spelling. Raises `InvalidParametersError`."""
+    def normalize_values(self, given: Mapping[str, str]) -> dict[str, str]:
+        """Validate a client's parameter values, and return them in canonical form.
+
+        May raise `InvalidParametersError`.
+        """
         for name in given:
             if name not in self.parameters and name != STATEMENT:
                 known = ", ".join(self.parameters) or "none"
@@ -283,16 +317,18 @@ class Statement:
             values[name] = spelled(kind, name, given[name])
         return values
 
-    def target(self, values: Mapping[str, str]) -> str:
-        """The path of the target within its database."""
-        return "/".join(_segment(values[part[1:]]) if part.startswith(":") else part for part in self.target_parts)
+    def format_target_path(self, values: Mapping[str, str]) -> str:
+        """Return the target's path within its database, by filling the parameter values into the path template."""
+        return "/".join(
+            _encode_segment(values[part[1:]]) if part.startswith(":") else part for part in self.target_parts
+        )
 
 
 class Catalogue:
-    """All statements of a handler. Pure."""
+    """The validated statements of one `sql` handler, by name. It performs no I/O."""
 
     def __init__(self, handler: str, options: SqlOptions) -> None:
-        """Raises `HandlerSettingsError`."""
+        """Validate all configured statements. Raise `HandlerSettingsError` if one is invalid."""
         if not 1 <= len(options.statements) <= STATEMENTS_MAX:
             problem = f"there are {len(options.statements)}"
             remedy = f"register 1 to {STATEMENTS_MAX}"
@@ -300,10 +336,15 @@ class Catalogue:
         database = options.database or handler
         check_plain_name(handler, "database", database)
         self.prefix = f"{SCHEME}:/{database}"
-        self.statements = {name: _Reader(handler, name, each).read() for name, each in options.statements.items()}
+        self.statements = {
+            name: _StatementParser(handler, name, each).parse() for name, each in options.statements.items()
+        }
 
-    def find(self, given: Mapping[str, str]) -> Statement:
-        """The statement that a client names. Raises `InvalidParametersError`."""
+    def find_statement(self, given: Mapping[str, str]) -> Statement:
+        """Return the statement that a cleanup's parameters select, or raise `InvalidParametersError`.
+
+        The `statement` parameter is optional if only one statement is configured.
+        """
         known = ", ".join(self.statements)
         if STATEMENT not in given and len(self.statements) == 1:
             return next(iter(self.statements.values()))
@@ -313,115 +354,136 @@ class Catalogue:
             raise InvalidParametersError(STATEMENT, problem, f"name one of {known}")
         return found
 
-    def target(self, given: Mapping[str, str]) -> str:
-        """The canonical target. Raises `InvalidParametersError`."""
-        statement = self.find(given)
-        return f"{self.prefix}/{statement.target(statement.values(given))}"
+    def canonical_target(self, given: Mapping[str, str]) -> str:
+        """Return the canonical target for a cleanup's parameters.
+
+        Raise `InvalidParametersError` if they are invalid.
+        """
+        statement = self.find_statement(given)
+        values = statement.normalize_values(given)
+        return f"{self.prefix}/{statement.format_target_path(values)}"
 
 
 @dataclass(frozen=True, slots=True)
-class _Reader:
+class _StatementParser:
+    """Validates the options of one configured statement, and builds a `Statement` from them."""
+
     handler: str
     name: str
     options: StatementOptions
 
-    def read(self) -> Statement:
+    def parse(self) -> Statement:
         check_plain_name(self.handler, f"statements.{self.name}", self.name)
         options = self.options
         if len(options.parameters) > PARAMETERS_MAX:
-            raise self._wrong("parameters", "are too many", f"declare at most {PARAMETERS_MAX}")
+            raise self._build_option_error("parameters", "are too many", f"declare at most {PARAMETERS_MAX}")
         for each in options.parameters:
             if not _NAME.fullmatch(each):
-                raise self._wrong(f"parameters.{each}", "is not a plain name", "write a-z, 0-9 and _, a letter first")
+                raise self._build_option_error(
+                    f"parameters.{each}", "is not a plain name", "write a-z, 0-9 and _, a letter first"
+                )
             if each in BUILT_IN or each == STATEMENT:
-                raise self._wrong(f"parameters.{each}", "is a reserved name", "rename it")
-        observe = self._sql("observe", options.observe, _READING, ()) if options.observe else None
+                raise self._build_option_error(f"parameters.{each}", "is a reserved name", "rename it")
+        observe = self._parse_sql("observe", options.observe, _READING, ()) if options.observe else None
         if not 1 <= len(options.steps) <= STEPS_MAX:
-            raise self._wrong("steps", f"has {len(options.steps)} entries", f"write 1 to {STEPS_MAX}")
-        steps = tuple(self._step(f"steps[{at}]", each) for at, each in enumerate(options.steps))
+            raise self._build_option_error("steps", f"has {len(options.steps)} entries", f"write 1 to {STEPS_MAX}")
+        steps = tuple(self._parse_step(f"steps[{at}]", each) for at, each in enumerate(options.steps))
         kinds = dict(options.parameters)
-        keep_if = self._sql("keep_if", options.keep_if, _READING, ()) if options.keep_if else None
-        unless = self._sql("unless", options.unless, _READING, ()) if options.unless else None
+        keep_if = self._parse_sql("keep_if", options.keep_if, _READING, ()) if options.keep_if else None
+        unless = self._parse_sql("unless", options.unless, _READING, ()) if options.unless else None
         bounds = UNLESS_EVERY_MS_MIN, UNLESS_EVERY_MS_MAX
         every_ms = read_duration_ms(self.handler, f"statements.{self.name}.unless_every", options.unless_every, *bounds)
-        read = Statement(self.name, kinds, self._target_parts(), observe, steps, keep_if, unless, every_ms / 1_000)
-        self._check_order(read)
-        if not read.is_fenced and not options.unfenced:
-            raise self._missing_fence(read)
-        return read
+        target_parts = self._parse_target_template()
+        statement = Statement(self.name, kinds, target_parts, observe, steps, keep_if, unless, every_ms / 1_000)
+        self._check_step_order(statement)
+        if not statement.is_fenced and not options.unfenced:
+            raise self._build_missing_fence_error(statement)
+        return statement
 
-    def _missing_fence(self, statement: Statement) -> HandlerSettingsError:
+    def _build_missing_fence_error(self, statement: Statement) -> HandlerSettingsError:
         if statement.observe is not None:
-            return self._wrong("observe", advice.COUNT_IS_NO_IDENTITY, advice.OBSERVE_ONE_ROW)
+            return self._build_option_error("observe", advice.COUNT_IS_NO_IDENTITY, advice.OBSERVE_ONE_ROW)
         step = next(each for each in statement.steps if not each.spares_newer_rows)
         problem = "has no fence: a paused leader could run it on re-created rows"
-        remedy = "compare a column with :fencing_token, or give `observe`, or say `unfenced = true`"
-        return self._wrong(step.name, problem, remedy)
+        remedy = "compare a column with :fencing_token, or give `observe`, or set `unfenced = true`"
+        return self._build_option_error(step.name, problem, remedy)
 
-    def _check_order(self, statement: Statement) -> None:
-        """A step before a batched one runs in every batch, and is committed with it."""
+    def _check_step_order(self, statement: Statement) -> None:
+        """Reject an unbatched step that changes rows and comes before a batched step.
+
+        Such a step would run again, and be committed, with every batch.
+        """
         if not statement.batched_steps:
             return
         last = statement.batched_steps[-1]
         for step in statement.steps[: statement.steps.index(last)]:
             if step.batches_max is None and syntax.changes_rows(step.sql):
                 problem = f"changes rows, and would run in every batch of {last.name}"
-                raise self._wrong(step.name, problem, advice.RUN_IT_ONCE)
+                raise self._build_option_error(step.name, problem, advice.RUN_IT_ONCE)
 
-    def _step(self, option: str, step: StepOptions) -> Step:
+    def _parse_step(self, option: str, step: StepOptions) -> Step:
         if not 0 <= step.rows_min <= step.rows_max <= ROWS_MAX:
             remedy = f"0 <= rows_min <= rows_max <= {ROWS_MAX}; more rows need a LIMIT and `batches_max`"
-            raise self._wrong(option, "has invalid row bounds", remedy)
-        sql = self._sql(option, step.sql, _CHANGING, tuple(BUILT_IN))
+            raise self._build_option_error(option, "has invalid row bounds", remedy)
+        sql = self._parse_sql(option, step.sql, _CHANGING, tuple(BUILT_IN))
         if step.batches_max is not None:
             if not 1 <= step.batches_max <= BATCHES_MAX:
-                raise self._wrong(f"{option}.batches_max", "is out of bounds", f"write 1 to {BATCHES_MAX}")
+                raise self._build_option_error(f"{option}.batches_max", "is out of bounds", f"write 1 to {BATCHES_MAX}")
             if step.rows_min:
                 problem = "cannot be combined with batches_max, because the last batch touches no row"
-                raise self._wrong(f"{option}.rows_min", problem, "remove it")
+                raise self._build_option_error(f"{option}.rows_min", problem, "remove it")
             if not syntax.changes_rows(sql):
                 problem = "is set for a plain SELECT, whose rows do not show whether anything is left"
-                raise self._wrong(f"{option}.batches_max", problem, "give it to the step that deletes the rows")
+                raise self._build_option_error(
+                    f"{option}.batches_max", problem, "give it to the step that deletes the rows"
+                )
         return Step(option, sql, step.rows_min, step.rows_max, step.batches_max)
 
-    def _sql(self, option: str, written: str, verbs: frozenset[str], built_in: tuple[str, ...]) -> SqlText:
+    def _parse_sql(self, option: str, written: str, verbs: frozenset[str], built_in: tuple[str, ...]) -> SqlText:
+        """Parse the SQL of one option, and check that it starts with one of `verbs` and uses only known parameters."""
         try:
             read = read_sql(written)
         except SqlTextError as error:
-            raise self._wrong(option, error.problem, error.remedy) from error
+            raise self._build_option_error(option, error.problem, error.remedy) from error
         if read.verb not in verbs:
-            raise self._wrong(option, f"begins with {read.verb or 'no word'}", f"begin it with {_listed(verbs)}")
+            raise self._build_option_error(
+                option, f"begins with {read.verb or 'no word'}", f"begin it with {_format_verb_choices(verbs)}"
+            )
         for name in read.names:
             if name not in self.options.parameters and name not in built_in:
                 remedy = "only steps can use it" if name in BUILT_IN else "declare it in `parameters`"
-                raise self._wrong(option, f"names :{name}, which is not known here", remedy)
+                raise self._build_option_error(
+                    option, f"names :{name}, which is not known as a parameter of this SQL", remedy
+                )
         return read
 
-    def _target_parts(self) -> tuple[str, ...]:
+    def _parse_target_template(self) -> tuple[str, ...]:
         declared = self.options.parameters
         written = self.options.target or "/".join([self.name, *(f":{each}" for each in declared)])
         parts = tuple(written.split("/"))
         if len(parts) > TARGET_PARTS_MAX:
-            raise self._wrong("target", "has too many segments", f"use at most {TARGET_PARTS_MAX}")
+            raise self._build_option_error("target", "has too many segments", f"use at most {TARGET_PARTS_MAX}")
         for part in parts:
             if part.startswith(":") and part[1:] not in declared:
-                raise self._wrong("target", f"names {part}, which is not declared", "declare it in `parameters`")
+                raise self._build_option_error(
+                    "target", f"names {part}, which is not declared", "declare it in `parameters`"
+                )
             if not part.startswith(":") and not PLAIN_NAME.fullmatch(part):
                 remedy = "write plain names and :parameters between slashes, as in uploads/:id"
-                raise self._wrong("target", "has a segment that is not plain", remedy)
+                raise self._build_option_error("target", "has a segment that is not plain text or a :parameter", remedy)
         return parts
 
-    def _wrong(self, option: str, problem: str, remedy: str) -> HandlerSettingsError:
+    def _build_option_error(self, option: str, problem: str, remedy: str) -> HandlerSettingsError:
         return HandlerSettingsError(self.handler, f"statements.{self.name}.{option}", problem, remedy)
 
 
-def _segment(value: str) -> str:
-    """A value as one segment of a target: a slash in it makes no second one, and no value is `.` or `..`."""
+def _encode_segment(value: str) -> str:
+    """Percent-encode a parameter value as one path segment, so that it contains no slash and is never `.` or `..`."""
     encoded = quote(value, safe="")
     return encoded.replace(".", "%2E") if encoded in (".", "..") else encoded
 
 
-def _listed(verbs: frozenset[str]) -> str:
+def _format_verb_choices(verbs: frozenset[str]) -> str:
     *others, last = sorted(verbs)
     return f"{', '.join(others)} or {last}"
 
@@ -432,9 +494,13 @@ _PORT = 5432
 _SCHEMA = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)')
 
 
-def stores_of(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
-    """The database, and each statement: its texts decide what a recorded cleanup deletes."""
-    stores = [_database_store(Address(options.dsn), catalogue.prefix)]
+def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
+    """Return one `Store` description for the database, and one for each statement.
+
+    The statements are included so that the cluster notices a change of their SQL, which decides what a pending cleanup
+    deletes.
+    """
+    stores = [_describe_database(Address(options.dsn), catalogue.prefix)]
     for name, written in sorted(options.statements.items()):
         texts = store_options(
             parameters=written.parameters,
@@ -449,17 +515,24 @@ def stores_of(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
     return tuple(stores)
 
 
-def _database_store(address: Address, prefix: str) -> Store:
-    """Account and TLS may change. The server's settings may not, since `search_path` and `role` are among them."""
+def _describe_database(address: Address, prefix: str) -> Store:
+    """Describe the database as a `Store`, by its hosts, name and session settings.
+
+    The user, TLS options and timeouts are left out, so they can change freely. The other settings are included, because
+    some of them, such as `search_path` and `role`, affect which rows are deleted.
+    """
     hosts = set()
     for host in address.hosts:
         name = host.name or ""
         port = host.port or _PORT
-        hosts.add(f"{name.rstrip('/')}:{port}" if name.startswith("/") else place_of(name, port))
+        if name.startswith("/"):  # the host is the folder of a Unix socket
+            hosts.add(f"{name.rstrip('/')}:{port}")
+        else:
+            hosts.add(place_of(name, port))
     given = address.at_start | address.settings
     schemas = [quoted or plain.lower() for quoted, plain in _SCHEMA.findall(given.pop("search_path", ""))]
     settings = {name: value for name, value in given.items() if not name.endswith("_timeout")}
     place = f"{','.join(sorted(hosts))}/{address.database}"
-    if schemas:  # with a schema for each tenant, two handlers of one database are no second names
+    if schemas:  # handlers that use different schemas of one database, as for tenants, count as different stores
         place += f" ({', '.join(schemas)})"
     return Store("", place, prefix, store_options(settings=settings))

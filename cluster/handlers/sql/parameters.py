@@ -1,9 +1,10 @@
-"""The parameters of SQL statements: a client's values, and the placeholders in the operator's text.
+"""Validates clients' values for SQL statements, and parses the `:name` placeholders in the operator's SQL.
 
 Invariants:
 
-- Each value has one canonical spelling, so that one row has one target: `042` and `42` are the same integer.
-- A value is bound only to types whose equal values have equal spellings. Others are refused before it is sent.
+- Each value has one canonical form, so that one row has one target: `042` and `42` are the same integer.
+- A value is bound only to PostgreSQL types in which equal values have the same canonical form. Other types are rejected
+  before the value is sent.
 - No value ever becomes part of the SQL text.
 - Nothing inside a string, a quoted name or a comment counts as a placeholder.
 
@@ -36,7 +37,7 @@ _TIMESTAMP = re.compile(_DATE.pattern + r"T\d\d:\d\d:\d\d(\.\d{1,6})?(Z|[+-]\d\d
 
 
 class ParameterKind(enum.StrEnum):
-    """What the operator may declare a parameter to be."""
+    """The types that the operator can declare for a statement's parameters."""
 
     TEXT = "text"
     INTEGER = "integer"
@@ -50,7 +51,8 @@ Convert = Callable[[str], object]
 
 ACCEPTED: Mapping[ParameterKind, Mapping[str, Convert]] = MappingProxyType(
     {
-        # Not `bpchar`, which ignores trailing blanks, nor `name`, which is cut: one row would have two targets.
+        # `bpchar` (which ignores trailing spaces) and `name` (which truncates) are excluded, because two different
+        # values could then match the same row.
         ParameterKind.TEXT: {"text": str, "varchar": str},
         ParameterKind.INTEGER: {"int8": int, "int4": int, "int2": int, "numeric": decimal.Decimal},
         ParameterKind.UUID: {"uuid": uuid.UUID, "text": str, "varchar": str},
@@ -59,11 +61,11 @@ ACCEPTED: Mapping[ParameterKind, Mapping[str, Convert]] = MappingProxyType(
         ParameterKind.TIMESTAMP: {"timestamptz": datetime.fromisoformat},
     }
 )
-"""The server's types that each kind can be bound to, and how."""
+"""For each parameter type, the PostgreSQL types that it can be bound to, and the converter for each."""
 
 BUILT_IN: Mapping[str, Mapping[str, Convert]] = MappingProxyType(
     {
-        # Tokens go up to 2^53, so `int4` is too small.
+        # Fencing tokens go up to 2^53, so `int4` is too small.
         "fencing_token": {"int8": int, "numeric": decimal.Decimal},
         "idempotency_key": {"text": str, "varchar": str, "uuid": uuid.UUID},
         "resource": {"text": str, "varchar": str},
@@ -71,11 +73,11 @@ BUILT_IN: Mapping[str, Mapping[str, Convert]] = MappingProxyType(
         "cluster": {"text": str, "varchar": str},
     }
 )
-"""What every step may name besides the client's parameters."""
+"""The built-in parameters that every step can use, each with its accepted PostgreSQL types and their converters."""
 
 
 def built_in_values(call: CleanupCall) -> dict[str, str]:
-    """The values of `BUILT_IN` for one attempt, as text."""
+    """Return the values of the built-in parameters, such as `:fencing_token`, for one cleanup attempt."""
     return {
         "fencing_token": str(call.fencing_token),
         "idempotency_key": call.idempotency_key,
@@ -86,10 +88,13 @@ def built_in_values(call: CleanupCall) -> dict[str, str]:
 
 
 def spelled(kind: ParameterKind, name: str, given: str) -> str:
-    """The canonical spelling of a client's value. Raises `InvalidParametersError`."""
+    """Validate a client's value against its declared type, and return its canonical form.
+
+    Raise `InvalidParametersError` if the value is invalid.
+    """
     match kind:
         case ParameterKind.TEXT:
-            return _text(name, given)
+            return _validate_text(name, given)
         case ParameterKind.INTEGER:
             if not _INTEGER.fullmatch(given) or not INTEGER_MIN <= int(given) <= INTEGER_MAX:
                 raise InvalidParametersError(name, "is not an integer of 64 bits", "write it in decimal digits")
@@ -108,10 +113,10 @@ def spelled(kind: ParameterKind, name: str, given: str) -> str:
             except ValueError:
                 raise InvalidParametersError(name, "is not a date", "write it as in 2030-12-31") from None
         case ParameterKind.TIMESTAMP:
-            return _timestamp(name, given)
+            return _normalize_timestamp(name, given)
 
 
-def _timestamp(name: str, given: str) -> str:
+def _normalize_timestamp(name: str, given: str) -> str:
     try:
         return datetime.fromisoformat(given if _TIMESTAMP.fullmatch(given) else "").astimezone(UTC).isoformat()
     except (ValueError, OverflowError):
@@ -119,7 +124,7 @@ def _timestamp(name: str, given: str) -> str:
         raise InvalidParametersError(name, "is not a timestamp", remedy) from None
 
 
-def _text(name: str, given: str) -> str:
+def _validate_text(name: str, given: str) -> str:
     if not given:
         raise InvalidParametersError(name, "is empty", "give it a value")
     if CONTROL.search(given):
@@ -156,31 +161,45 @@ _FIRST_WORD = re.compile(r"[\s(]*([A-Za-z]+)")
 
 
 class SqlTextError(ProblemError, ValueError):
-    """The text is not one statement with named placeholders. `problem` and `remedy` are for the operator."""
+    """The operator's SQL is not a single valid statement with named placeholders."""
 
 
 @dataclass(frozen=True, slots=True)
 class SqlText:
-    """One statement as the server gets it."""
+    """One parsed SQL statement, with its `:name` placeholders rewritten to `$1`, `$2` and so on for PostgreSQL."""
 
     text: str
     names: tuple[str, ...]
-    """What `$1`, `$2`, … stand for; each name once."""
+    """The parameter names that correspond to `$1`, `$2` and so on, without duplicates."""
     verb: str
-    """Its first word, in capitals; "" when there is none."""
+    """The statement's first word in upper case, such as "DELETE". Empty if it does not start with a word."""
     has_changing_parts: bool = False
-    """Whether a part of its WITH may change rows, which the server leaves out of the count that it reports."""
-    code: str = field(default="", compare=False)
-    """The text with a space for each comment, string and placeholder, and a plain word for each quoted name."""
+    """True if the statement's WITH clause may modify rows.
 
-    def as_text(self, rows_max: int) -> "SqlText":
-        """This query with each row as one text. The driver's Python values lose differences, and some fail."""
-        query = f"SELECT ROW(observed.*)::pg_catalog.text FROM ({self.text}\n) AS observed"  # noqa: S608 - no value
+    PostgreSQL omits those rows from the count that it reports.
+    """
+    code: str = field(default="", compare=False)
+    """The SQL prepared for keyword searches.
+
+    Comments, string literals and placeholders are blanked out, and quoted identifiers are turned into plain words.
+    """
+
+    def with_rows_as_text(self, rows_max: int) -> "SqlText":
+        """Wrap this query so that it returns at most `rows_max` rows, each cast to a single text value.
+
+        The cast is needed because the driver's conversion to Python values loses some differences, and fails for some
+        values.
+        """
+        # Only the operator's SQL is interpolated here. A client's values are bound as parameters.
+        query = f"SELECT ROW(observed.*)::pg_catalog.text FROM ({self.text}\n) AS observed"  # noqa: S608
         return replace(self, text=f"{query} LIMIT {rows_max}")
 
 
 def read_sql(written: str) -> SqlText:
-    """Replace each `:name` with `$1`, `$2`, …. Raises `SqlTextError` unless the text is one plain statement."""
+    """Parse the operator's SQL, replacing each `:name` placeholder with `$1`, `$2` and so on.
+
+    Raise `SqlTextError` unless the text is exactly one statement.
+    """
     if len(written.encode("utf-8", "surrogatepass")) > SQL_BYTES_MAX:
         raise SqlTextError("is too long", f"use at most {SQL_BYTES_MAX} bytes")
     if "\0" in written:
@@ -188,9 +207,10 @@ def read_sql(written: str) -> SqlText:
     names: dict[str, int] = {}
     text: list[str] = []
     code: list[str] = []
-    for part, is_code in _parts(written, names):
-        text.append("" if is_code and part == ";" else part)  # so that it can be a subquery
-        code.append(part if is_code else _as_code(part))
+    for part, is_code in _tokenize(written, names):
+        if not (is_code and part == ";"):  # the semicolon is dropped, so that the statement can be used as a subquery
+            text.append(part)
+        code.append(part if is_code else _mask_non_code(part))
     statement, semicolon, rest = "".join(code).partition(";")
     if semicolon and rest.strip(" \t\r\n;"):
         raise SqlTextError("holds more than one statement", "write each as a step of its own")
@@ -202,17 +222,20 @@ def read_sql(written: str) -> SqlText:
     return SqlText("".join(text), tuple(names), verb, has_changing_parts, statement)
 
 
-def _as_code(part: str) -> str:
-    """A quoted name becomes a word that is no keyword. Anything else becomes a space."""
+def _mask_non_code(part: str) -> str:
+    """Replace a quoted identifier with a non-keyword, and a string, comment or placeholder with spaces."""
     word = re.sub(r"\W", "_", part) if part.startswith('"') else ""
     return f" {word} "
 
 
 def canonical_sql(written: str) -> str:
-    """A valid statement in one spelling, whatever its white space and comments. Digests of it are stored."""
+    """Return a normalized form of a valid statement, which does not depend on its whitespace and comments.
+
+    The cluster stores hashes of the result, so the format must not change.
+    """
     names: dict[str, int] = {}
     words: list[str] = []
-    for part, is_code in _parts(written, names):
+    for part, is_code in _tokenize(written, names):
         if is_code:
             words += _WORD_OR_SIGN.findall(part)
         elif not part.startswith(("--", "/*")):
@@ -220,19 +243,23 @@ def canonical_sql(written: str) -> str:
     return " ".join([*words, *(f":{name}" for name in names)])
 
 
-def _parts(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]:
-    """The text in pieces, each with whether it is code: neither a comment nor quoted. Numbers the `names`."""
+def _tokenize(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]:
+    """Split SQL into pieces, and yield each as (text, is_code). Comments, quoted text and placeholders are not code.
+
+    Each `:name` is yielded as `$n`, and its number is recorded in `names`.
+    """
     at = 0
     while (token := _TOKEN.search(written, at)) is not None:
         yield written[at : token.start()], True
         at = token.end()
         match token.lastgroup:
             case "name":
-                yield f"${names.setdefault(token['name'], len(names) + 1)}", False
+                number = names.setdefault(token["name"], len(names) + 1)
+                yield f"${number}", False
             case "end" | "plain":
                 yield token.group(), True
             case "block":
-                at = _end_of_block(written, token.start())
+                at = _find_block_comment_end(written, token.start())
                 yield written[token.start() : at], False
             case "numbered":
                 raise SqlTextError(f"contains {token.group()}", "name its parameters, as in :id")
@@ -243,8 +270,8 @@ def _parts(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]:
     yield written[at:], True
 
 
-def _end_of_block(written: str, start: int) -> int:
-    """The position after the comment that begins at `start`. Such comments nest."""
+def _find_block_comment_end(written: str, start: int) -> int:
+    """Return the position just after the block comment that begins at `start`. Block comments can be nested."""
     depth = 0
     for edge in _BLOCK_EDGE.finditer(written, start):
         depth += 1 if edge.group() == "/*" else -1

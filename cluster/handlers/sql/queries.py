@@ -1,4 +1,7 @@
-"""Asks a statement's queries: `keep_if`, `unless` and `observe`. They run before a claim, and in each transaction."""
+"""Runs a statement's read-only queries: `keep_if`, `unless` and `observe`.
+
+They run before the cleanup is claimed, and again at the start of each transaction that deletes rows.
+"""
 
 from __future__ import annotations
 
@@ -18,48 +21,56 @@ if TYPE_CHECKING:
 OBSERVED_ROWS_MAX = 1_000
 
 
-async def observe(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> str:
-    """Return the target's identity. Raises `Keep` and `NotYet` where the statement's conditions say so."""
-    if (row := await _first_row(transaction, statement.keep_if, values)) is not None:
-        if row == (False,):  # as from EXISTS or count(*), whose row would keep every resource for ever
+async def observe_target(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> str:
+    """Run the statement's `keep_if`, `unless` and `observe` queries, and return the target's identity.
+
+    Raise `Keep` if `keep_if` finds a row, and `NotYet` if `unless` finds a row.
+    """
+    row = await _fetch_first_row(transaction, statement.keep_if, values)
+    if row is not None:
+        # A query with EXISTS or count(*) always returns a row, which would keep every resource forever.
+        if row == (False,):
             problem = (
                 f"`keep_if` of {statement.name} answers {row[0]}; put the condition in WHERE, so that it finds no row"
             )
             raise AttemptError(problem)
-        raise Keep(_reason_in(row) or f"`keep_if` of {statement.name} finds a row")
-    if (row := await _first_row(transaction, statement.unless, values)) is not None:
-        because = _reason_in(row) or f"`unless` of {statement.name} finds a row"
+        raise Keep(_extract_reason(row) or f"`keep_if` of {statement.name} finds a row")
+    row = await _fetch_first_row(transaction, statement.unless, values)
+    if row is not None:
+        because = _extract_reason(row) or f"`unless` of {statement.name} finds a row"
         raise NotYet(because, again_in_s=statement.unless_every_s)
-    return await identity(transaction, statement, values)
+    return await read_identity(transaction, statement, values)
 
 
-async def identity(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
-    """What `observe` finds, as a digest of its rows in whatever order they come.
+async def read_identity(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
+    """Run the statement's `observe` query, and return a hash of its rows that does not depend on their order.
 
-    Its form may change between releases: an attempt compares only what its own process has observed.
+    Return `ABSENT` if there are no rows, and `NOT_OBSERVED` if there is no such query. The format may change between
+    releases, because an attempt compares only identities that the same process has computed.
     """
     if statement.observe is None:
         return NOT_OBSERVED
-    prepared = await transaction.prepare(statement.observe.as_text(OBSERVED_ROWS_MAX + 1))
-    rows = await prepared.rows(values)
+    prepared = await transaction.prepare(statement.observe.with_rows_as_text(OBSERVED_ROWS_MAX + 1))
+    rows = await prepared.fetch_rows(values)
     if not rows:
         return ABSENT
     if len(rows) > OBSERVED_ROWS_MAX:
         message = f"observe of {statement.name} finds more than {OBSERVED_ROWS_MAX} rows; {advice.OBSERVE_ONE_ROW}"
         raise AttemptError(message, retryable=False, of_target=True)
-    digest = hashlib.blake2b("\n".join(sorted(map(repr, rows))).encode("utf-8", "surrogatepass"), digest_size=16)
+    sorted_rows = "\n".join(sorted(repr(row) for row in rows))
+    digest = hashlib.blake2b(sorted_rows.encode("utf-8", "surrogatepass"), digest_size=16)
     return f"{len(rows)} rows {digest.hexdigest()}"
 
 
-async def _first_row(
+async def _fetch_first_row(
     transaction: Transaction, query: SqlText | None, values: Mapping[str, str]
 ) -> tuple[object, ...] | None:
     if query is None:
         return None
     prepared = await transaction.prepare(query)
-    return await prepared.first_row(values)
+    return await prepared.fetch_first_row(values)
 
 
-def _reason_in(row: tuple[object, ...]) -> str:
-    """The text in the first column, on one line; empty if that is no text."""
+def _extract_reason(row: tuple[object, ...]) -> str:
+    """Return the row's first column as a single line of text, or "" if that column is not a string."""
     return " ".join(row[0].split()) if row and isinstance(row[0], str) else ""

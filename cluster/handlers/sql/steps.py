@@ -1,4 +1,7 @@
-"""Runs a statement's steps within one transaction. Whatever is raised here rolls that transaction back."""
+"""Runs the SQL steps of a cleanup statement in one transaction.
+
+Any exception raised here rolls the transaction back.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,10 @@ from garbagetruck.cluster.handlers import AttemptError, changed
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
-from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_stuck
+from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_batch_stuck
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import built_in_values
-from garbagetruck.cluster.handlers.sql.transactions import proceed
+from garbagetruck.cluster.handlers.sql.transactions import check_may_proceed
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
@@ -21,54 +24,64 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Unfinished:
-    """A batched step has touched rows, so the steps after it have not run."""
+    """The outcome of a transaction that stopped after a batched step changed rows. The later steps have not run yet."""
 
     step: Step
     rows: int
 
 
 async def run_steps(statement: Statement, call: CleanupCall, transaction: Transaction) -> CleanupResult | Unfinished:
-    """Compare the target with the claim, and run the steps up to the first batched one that touches a row."""
-    values = {**statement.values(call.parameters), **built_in_values(call)}
-    identity = await queries.observe(statement, values, transaction)
+    """Check that the target is unchanged since the claim, and run the statement's steps in order.
+
+    Return `Unfinished` as soon as a batched step changes rows. If all steps have run, return the cleanup's result.
+    """
+    values = {**statement.normalize_values(call.parameters), **built_in_values(call)}
+    identity = await queries.observe_target(statement, values, transaction)
     if identity != call.identity:
         raise changed(call.identity, identity)
     ran: dict[Step, Touched] = {}
     leftovers = Leftovers(transaction, values)
     for step in statement.steps:
         prepared = await transaction.prepare(step.sql, explained=step.sql.has_changing_parts)
-        proceed(call)
-        with transaction.timing(is_changing=not step.only_locks):
+        check_may_proceed(call)
+        with transaction.measure_step_time(is_changing=not step.only_locks):
             touched = await prepared.change(values)
-        _check_bounds(statement, step, touched)
+        _check_row_bounds(statement, step, touched)
         if step.batches_max is not None:
-            if rows := _rows_of_batch(step, touched):
+            if rows := _count_batch_rows(step, touched):
                 return Unfinished(step, rows)
             if step is statement.batched_steps[-1]:
-                await _check_batches_are_over(statement, values, transaction)
+                await _check_no_batch_is_stuck(statement, values, transaction)
         ran[step] = touched
-        await leftovers.note(step, touched)
-    if (limited := await leftovers.find()) is not None:
+        await leftovers.record_step(step, touched)
+    limited = await leftovers.find_incomplete_step()
+    if limited is not None:
         message = f"{limited.name} of {statement.name} stops at its LIMIT, and leaves rows"
-        raise AttemptError(f"{message}; {_rolled_back(statement)}; {advice.REPEAT_IT}", of_target=True)
-    if await queries.identity(transaction, statement, values) not in (ABSENT, NOT_OBSERVED):
-        raise _rows_are_left(statement, call)
-    return CleanupResult.done() if _was_there(identity, ran) else CleanupResult.already_gone()
+        raise AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.REPEAT_IT}", of_target=True)
+    if await queries.read_identity(transaction, statement, values) not in (ABSENT, NOT_OBSERVED):
+        raise _build_leftover_error(statement, call)
+    return CleanupResult.done() if _did_target_exist(identity, ran) else CleanupResult.already_gone()
 
 
-def _rows_of_batch(step: Step, touched: Touched) -> int:
-    """A part that keeps a count touches its rows even in the last batch. One that fills a batch has work of its own."""
-    return touched.removed or sum(rows for _, rows in touched.parts if rows >= step.full_batch_rows)
+def _count_batch_rows(step: Step, touched: Touched) -> int:
+    """Return the number of rows that one batch cleaned up. Zero means that the batched step is finished.
+
+    If the step removed no rows, only its parts that changed a full batch are counted. A smaller part may just be
+    updating a counter, which it would do even when nothing is left.
+    """
+    return touched.removed_rows or sum(rows for _, rows in touched.parts if rows >= step.full_batch_rows)
 
 
-async def _check_batches_are_over(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> None:
+async def _check_no_batch_is_stuck(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> None:
+    """Raise `AttemptError` if a batched step still selects rows that it fails to change."""
     for step in statement.batched_steps:
-        if await is_stuck(step, values, transaction):
+        if await is_batch_stuck(step, values, transaction):
             message = f"{step.name} of {statement.name} selects rows, but a condition, trigger or rule keeps them"
-            raise AttemptError(f"{message}; {_rolled_back(statement)}; {advice.SELECT_WHAT_GOES}", of_target=True)
+            raise AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.SELECT_WHAT_GOES}", of_target=True)
 
 
-def _check_bounds(statement: Statement, step: Step, touched: Touched) -> None:
+def _check_row_bounds(statement: Statement, step: Step, touched: Touched) -> None:
+    """Raise `AttemptError` if the step affected fewer rows than its `rows_min`, or more than its `rows_max`."""
     most = max(touched.rows, *(rows for _, rows in touched.parts))
     is_too_many = most > step.rows_max
     if not is_too_many and touched.rows >= step.rows_min:
@@ -76,32 +89,37 @@ def _check_bounds(statement: Statement, step: Step, touched: Touched) -> None:
     rows = most if is_too_many else touched.rows
     counted = "1 row" if rows == 1 else f"{rows} rows"
     message = f"{step.name} of {statement.name} touches {counted}, not {step.rows_min} to {step.rows_max}"
-    message += f"; {_rolled_back(statement)}"
+    message += f"; {_describe_rollback(statement)}"
     if is_too_many and syntax.changes_rows(step.sql):
-        message += f"; {advice.ALLOW_MORE_ROWS if step.batches_max is None else advice.LIMIT_THE_BATCH}"
+        remedy = advice.ALLOW_MORE_ROWS if step.batches_max is None else advice.LIMIT_THE_BATCH
+        message += f"; {remedy}"
     raise AttemptError(message, retryable=False, of_target=True)
 
 
-def _rows_are_left(statement: Statement, call: CleanupCall) -> AttemptError:
+def _build_leftover_error(statement: Statement, call: CleanupCall) -> AttemptError:
+    """Build the error for a statement whose `observe` query still finds rows after all steps have run."""
     assert statement.observe is not None, "it has found rows"
     if syntax.always_finds_a_row(statement.observe):
         message = f"`observe` of {statement.name} is an aggregate, which finds a row even if nothing is left"
-        return AttemptError(f"{message}; {_rolled_back(statement)}; {advice.OBSERVE_ONE_ROW}", of_target=True)
+        return AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.OBSERVE_ONE_ROW}", of_target=True)
     message = (
         f"{statement.name} leaves rows that its `observe` still finds: their token may be NULL or"
-        f" not lower than {call.fencing_token}, or a trigger keeps them; {_rolled_back(statement)}"
+        f" not lower than {call.fencing_token}, or a trigger keeps them; {_describe_rollback(statement)}"
     )
     return LeftoverError(message, of_target=True)
 
 
-def _rolled_back(statement: Statement) -> str:
+def _describe_rollback(statement: Statement) -> str:
     return "this batch was rolled back" if statement.batches_max else "nothing was changed"
 
 
-def _was_there(identity: str, ran: Mapping[Step, Touched]) -> bool:
-    """Whether the transaction found anything to remove, by what it observed and by the verb and rows of what it ran."""
+def _did_target_exist(identity: str, ran: Mapping[Step, Touched]) -> bool:
+    """Return True if the target existed, judging by its observed identity and by the rows that the steps affected."""
     parts = [part for step, touched in ran.items() if not step.only_locks for part in touched.parts]
     if identity != NOT_OBSERVED:
         return identity != ABSENT or any(rows for verb, rows in parts if verb == "DELETE")
-    # An INSERT beside other steps keeps a record. Alone, it is the cleanup.
-    return any([rows for verb, rows in parts if verb != "INSERT"] or [rows for _, rows in parts])
+    # An INSERT next to other statements only writes a record, so it is ignored. If there are only INSERTs, they count.
+    non_insert_rows = [rows for verb, rows in parts if verb != "INSERT"]
+    if non_insert_rows:
+        return any(non_insert_rows)
+    return any(rows for _, rows in parts)

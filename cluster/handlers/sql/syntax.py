@@ -1,7 +1,8 @@
-"""What a statement's keywords show about it.
+"""Heuristics that classify an SQL statement by its keywords.
 
-This is no parser, and it cannot see into a function or a view. So it serves to catch mistakes, and the database's row
-counts have the last word. Each function reads `SqlText.code`, which has no comments or strings.
+This is not a parser, and it cannot see inside functions or views. It only serves to catch mistakes, and the row counts
+that the database reports are authoritative. Each function inspects `SqlText.code`, which has no comments or string
+literals.
 """
 
 import re
@@ -9,7 +10,7 @@ import re
 from garbagetruck.cluster.handlers.sql.parameters import SqlText
 
 UNKNOWN_LIMIT = 0
-"""Stands for a LIMIT that is a parameter or an expression."""
+"""The placeholder value for a LIMIT that is a parameter or an expression instead of a number."""
 
 _FLAGS = re.IGNORECASE | re.DOTALL
 _ROW_LOCK = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+UPDATE|UPDATE|KEY\s+SHARE|SHARE)\b", _FLAGS)
@@ -22,7 +23,10 @@ _BEFORE_PARENTHESIS = re.compile(r"(\w+)\s*\(")
 _HARMLESS = re.compile(
     r"AND|ANY|AS|CAST|COALESCE|EXISTS|FROM|IN|JOIN|NOT|ON|OR|SELECT|USING|WHERE|hashtext|set_config|pg_\w+", _FLAGS
 )
-"""Keywords, and the functions with which a first step takes a lock or prepares its transaction."""
+"""Matches the words that may precede "(" without being a call that changes rows.
+
+These are SQL keywords, and the functions that a first step uses to take a lock or configure its transaction.
+"""
 _COUNT = re.compile(r"\s*(?:pg_catalog\.)?count\s*\([^()]*\)(?:\s*::\s*\w+)?(?:\s+AS)?\s*\w*\s*", _FLAGS)
 _AGGREGATE = re.compile(r"\b(?:count|min|max|sum|avg|\w+_agg)\s*\(", _FLAGS)
 _GROUPS = re.compile(r"\b(?:GROUP\s+BY|HAVING|OVER)\b|\(\s*SELECT\b", _FLAGS)
@@ -34,12 +38,15 @@ _SKIP_LOCKED = re.compile(r"\bSKIP\s+LOCKED\b", _FLAGS)
 
 
 def changes_rows(sql: SqlText) -> bool:
-    """Whether it is more than a plain SELECT."""
+    """Return True if the statement has keywords that modify rows, and so is not a plain SELECT."""
     return _CHANGE.search(_ROW_LOCK.sub(" ", sql.code)) is not None
 
 
-def works_rows_off(sql: SqlText) -> bool:
-    """Whether a second run would take other rows: it deletes, or sets a column by which its LIMIT selects."""
+def advances_on_each_run(sql: SqlText) -> bool:
+    """Return True if running the statement again would process different rows.
+
+    That is the case if it deletes rows, or updates a column that the WHERE clause before its LIMIT tests.
+    """
     if _DELETE.search(sql.code):
         return True
     code = sql.code.lower()
@@ -49,37 +56,37 @@ def works_rows_off(sql: SqlText) -> bool:
 
 
 def calls_function(sql: SqlText) -> bool:
-    """Whether it calls a function that might change rows."""
+    """Return True if the statement calls a function that might change rows."""
     return not all(map(_HARMLESS.fullmatch, _BEFORE_PARENTHESIS.findall(sql.code)))
 
 
 def only_locks(sql: SqlText) -> bool:
-    """Whether it is a SELECT that locks rows, and calls no function that could change any."""
+    """Return True if the statement is a SELECT that locks rows, and calls no function that could change rows."""
     is_lock = sql.verb == "SELECT" and _ROW_LOCK.search(sql.code) is not None
     return is_lock and not changes_rows(sql) and not calls_function(sql)
 
 
 def selects_only_counts(sql: SqlText) -> bool:
-    return all(map(_COUNT.fullmatch, _selected(sql)))
+    return all(map(_COUNT.fullmatch, _split_select_list(sql)))
 
 
 def selects_only_constants(sql: SqlText) -> bool:
-    return all(map(_CONSTANT.fullmatch, _selected(sql)))
+    return all(map(_CONSTANT.fullmatch, _split_select_list(sql)))
 
 
 def always_finds_a_row(sql: SqlText) -> bool:
-    """Whether it is a plain aggregate, which has one row of results even for an empty table."""
-    return any(map(_AGGREGATE.search, _selected(sql))) and _GROUPS.search(sql.code) is None
+    """Return True if the query is an ungrouped aggregate, which returns one row even for an empty table."""
+    return any(map(_AGGREGATE.search, _split_select_list(sql))) and _GROUPS.search(sql.code) is None
 
 
-def _selected(sql: SqlText) -> list[str]:
-    """The columns of a SELECT. Any other statement gives one empty text."""
+def _split_select_list(sql: SqlText) -> list[str]:
+    """Return the comma-separated expressions of a SELECT list, or `[""]` if the statement has no such list."""
     found = _SELECT_LIST.match(sql.code)
     return found["list"].split(",") if found else [""]
 
 
 def limits(sql: SqlText) -> list[int]:
-    """The number of each LIMIT and FETCH FIRST, or `UNKNOWN_LIMIT`."""
+    """Return the row count of each LIMIT or FETCH FIRST clause, or `UNKNOWN_LIMIT` where it is not a literal."""
     return [int(digits.replace("_", "")) if digits else UNKNOWN_LIMIT for digits in _LIMIT.findall(sql.code)]
 
 

@@ -1,4 +1,4 @@
-"""Runs work in a transaction, and repeats that from its beginning after a conflict with another one."""
+"""Runs a callback in a database transaction, and retries the whole transaction after a conflict."""
 
 from __future__ import annotations
 
@@ -18,27 +18,34 @@ if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Connections, Transaction
 
 CONFLICTS_MAX = 50
-"""How often a transaction is repeated after a serialization failure, a deadlock or a table's rewrite."""
+"""The maximum number of retries of a transaction after a serialization failure, a deadlock or a table rewrite."""
 REPEATS_S_MAX = 0.5
-"""No further repeat begins once the repeats have changed rows for this long, all in vain."""
+"""The total time that failed retries may spend changing rows before the transaction is no longer retried."""
 LARGE_ROWS_MIN = 10_000
 LARGE_REPEATS_S_MAX = 0.1
-"""Likewise, if a step may touch that many rows. It writes WAL all the time, where a small one mostly waits."""
+"""The total time that failed retries may spend changing rows if a step may affect `LARGE_ROWS_MIN` rows or more.
+
+It is lower than `REPEATS_S_MAX`, because a large step writes WAL the whole time, whereas a small step mostly waits.
+"""
 CONFLICT_PAUSE_S_MIN = 0.005
 CONFLICT_PAUSE_S_MAX = 0.25
-"""The pause before a repeat is random, below a bound that doubles from the first of these to the second."""
+"""The longest delay before a retry. Each delay is random, below a bound that doubles from `CONFLICT_PAUSE_S_MIN`."""
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
 
-async def transact(
+async def run_transaction_with_retries(
     connections: Connections,
     statement: Statement,
-    work: Callable[[Transaction], Awaitable[AnswerT]],
+    work: Callable[[Transaction], Awaitable[ResultT]],
     call: CleanupCall | None = None,
-    before_commit: Callable[[AnswerT], None] = lambda _: None,
-) -> AnswerT:
-    """Run `work` in a transaction, which is read-only without a `call`. `before_commit` may raise to roll it back."""
+    before_commit: Callable[[ResultT], None] = lambda _: None,
+) -> ResultT:
+    """Run `work` in a transaction, retry it after conflicts, and return its result.
+
+    The transaction is read-only if there is no `call`. `before_commit` receives the result, and may raise to roll the
+    transaction back.
+    """
     backoff = Backoff(CONFLICT_PAUSE_S_MIN, CONFLICT_PAUSE_S_MAX)
     database_id = connections.database_id
     tries: list[Transaction] = []
@@ -48,39 +55,45 @@ async def transact(
                 statement.parameters, readonly=call is None, database_id=database_id
             ) as transaction:
                 tries.append(transaction)
-                answer = await _with_snapshot_check(work, transaction)
+                result = await _run_and_check_snapshot(work, transaction)
                 if call is not None:
-                    proceed(call)
-                before_commit(answer)
-                return answer
+                    check_may_proceed(call)
+                before_commit(result)
+                return result
         except ConflictError as error:
-            if not _may_repeat(statement, tries, call):
-                is_about_rows = error.of_target and call is not None
-                raise (with_advice(error, advice.LOCK_FIRST) if is_about_rows else error) from None
-        await asyncio.sleep(random.uniform(0, backoff.next_s()))  # the whole range spreads rival transactions best
+            if not _may_retry(statement, tries, call):
+                if error.of_target and call is not None:
+                    raise with_advice(error, advice.LOCK_FIRST) from None
+                raise error from None
+        # Full jitter is the most effective way to spread out competing transactions.
+        await asyncio.sleep(random.uniform(0, backoff.next_s()))
 
 
-async def _with_snapshot_check(work: Callable[[Transaction], Awaitable[AnswerT]], transaction: Transaction) -> AnswerT:
+async def _run_and_check_snapshot(
+    work: Callable[[Transaction], Awaitable[ResultT]], transaction: Transaction
+) -> ResultT:
+    """Run `work`, and then raise `ConflictError` if a table rewrite may have hidden rows from it."""
     try:
-        answer = await work(transaction)
-    except (AttemptError, Keep, NotYet):  # these are conclusions from the snapshot, too
+        result = await work(transaction)
+    except (AttemptError, Keep, NotYet):  # these exceptions may also be based on an invalid snapshot
         await transaction.check_snapshot()
         raise
     await transaction.check_snapshot()
-    return answer
+    return result
 
 
-def _may_repeat(statement: Statement, tries: list[Transaction], call: CleanupCall | None) -> bool:
+def _may_retry(statement: Statement, tries: list[Transaction], call: CleanupCall | None) -> bool:
+    """Return True if a transaction that had a conflict still has the time and the retry budget to run again."""
     if call is not None and call.remaining_s() < 2 * CONFLICT_PAUSE_S_MAX:
         return False
-    repeats = tries[1:]
-    wasted_s = sum(each.changing_s for each in repeats)
+    retries = tries[1:]
+    wasted_s = sum(each.changing_s for each in retries)
     is_large = any(step.rows_max >= LARGE_ROWS_MIN for step in statement.steps)
     wasted_s_max = LARGE_REPEATS_S_MAX if is_large else REPEATS_S_MAX
-    return len(repeats) < CONFLICTS_MAX and wasted_s < wasted_s_max
+    return len(retries) < CONFLICTS_MAX and wasted_s < wasted_s_max
 
 
-def proceed(call: CleanupCall) -> None:
-    """Raise unless the attempt may still start an effect."""
+def check_may_proceed(call: CleanupCall) -> None:
+    """Raise `AttemptError` if the attempt has timed out or was cancelled, or this node has lost leadership."""
     if not call.may_proceed():
         raise AttemptError(STOPPED)

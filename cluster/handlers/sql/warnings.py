@@ -1,4 +1,4 @@
-"""What `config check` says about statements that are valid, but may not do what their author meant."""
+"""Produces the `config check` warnings for SQL statements that are valid, but may not do what their author intended."""
 
 from collections.abc import Iterator, Mapping
 
@@ -8,21 +8,24 @@ from garbagetruck.cluster.handlers.sql.options import Catalogue, SqlOptions, Sta
 
 
 def warnings_of(handler: str, options: Mapping[str, object]) -> Iterator[str]:
-    """Yield the warnings about a handler's statements. Invalid options give none, since they are reported as errors."""
+    """Yield the warnings about an `sql` handler's statements.
+
+    Yield nothing if the options are invalid, because that is reported as an error elsewhere.
+    """
     try:
         catalogue = Catalogue(handler, read_options(handler, options, SqlOptions))
     except HandlerSettingsError:
         return
     for name, statement in catalogue.statements.items():
         key = f"handlers.{handler}.statements.{name}"
-        for warning in _of_observe(statement):
+        for warning in _find_observe_warnings(statement):
             yield f"{key}: {warning}"
         for step in statement.steps:
-            for warning in _of_step(statement, step):
+            for warning in _find_step_warnings(statement, step):
                 yield f"{key}.{step.name}: {warning}"
 
 
-def _of_observe(statement: Statement) -> Iterator[str]:
+def _find_observe_warnings(statement: Statement) -> Iterator[str]:
     if statement.observe is None:
         yield (
             "it has no `observe`, so a row that its steps leave (a token that is NULL, a trigger that keeps it) is"
@@ -34,8 +37,8 @@ def _of_observe(statement: Statement) -> Iterator[str]:
         yield f"its `observe` selects a constant, which cannot tell old rows from new ones; {advice.OBSERVE_ONE_ROW}"
 
 
-def _of_step(statement: Statement, step: Step) -> Iterator[str]:
-    if step.single_limit is not None:
+def _find_step_warnings(statement: Statement, step: Step) -> Iterator[str]:
+    if step.unbatched_limit is not None:
         yield f"it has a LIMIT, but runs only once; {advice.REPEAT_IT}"
     later = statement.steps[statement.steps.index(step) + 1 :]
     if step.batches_max is None:
