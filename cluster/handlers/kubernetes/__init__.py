@@ -1,4 +1,4 @@
-"""The `kubernetes` handler: deletes labelled objects and namespaces through a cluster's API server."""
+"""The `kubernetes` handler, which deletes labelled objects and namespaces through the Kubernetes API."""
 
 from collections.abc import Callable, Mapping
 
@@ -10,10 +10,10 @@ from garbagetruck.cluster.handlers.kubernetes.options import read_kubernetes_opt
 
 
 def kubernetes_handlers(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
-    """The factory. It raises `HandlerSettingsError`."""
+    """Return the factory for `kubernetes` handlers, which raises `HandlerSettingsError` for invalid options."""
 
-    def make(options: Mapping[str, object], name: str) -> Handler:
+    def create_handler(options: Mapping[str, object], name: str) -> Handler:
         require_extra(name, "lightkube", "kubernetes")
         return KubernetesHandler(read_kubernetes_options(name, options), run_blocking)
 
-    return make
+    return create_handler

@@ -1,13 +1,14 @@
-"""What the handler asks of the Kubernetes API, and what the answers mean.
+"""The Kubernetes API calls that the handler makes, and the interpretation of their responses.
 
 Invariants:
 
-- An object is missing only if the API server says so of exactly this kind and name. Any other 404 is a failure.
-- A deletion carries the UID and the resource version that were read. So it spares an object that was re-created or
-  has lost its label since.
-- No object is read or deleted before the server has shown that it is the cluster that targets name. It shows that
-  again after each reading, since a balancer may lead elsewhere at any time (I16).
-- Only metadata are requested, so the content of a Secret never arrives here.
+- An object counts as missing only if the API server reports that for exactly its kind and name. Any other 404 is a
+  failure.
+- A deletion has the UID and the resource version that were read as preconditions. It therefore spares an object that
+  has since been re-created or lost its label.
+- No object is read or deleted before the server has been verified to belong to the configured cluster. That check is
+  repeated after each read, because a load balancer may switch to another cluster at any time (I16).
+- Only metadata is requested, so the content of a Secret is never received.
 
 Must not know: leases, claims, labels, how requests are authenticated.
 """
@@ -35,7 +36,7 @@ _SYSTEM = Place(NAMESPACES, "kube-system", "kube-system")
 
 
 class BusyError(ApiError):
-    """The server asks for a delay."""
+    """The Kubernetes API server is throttling requests (HTTP 429)."""
 
     def __init__(self, error: str, again_in_s: float | None, *, untouched: bool) -> None:
         super().__init__(error, untouched=untouched)
@@ -55,7 +56,7 @@ class Metadata(msgspec.Struct, frozen=True, rename="camel"):
 class FoundObject:
     metadata: Metadata
     age_s: float | None
-    """By the server's own clock, to a second; None if it did not tell the time."""
+    """The object's age in seconds, by the API server's clock. None if the response had no valid `Date` header."""
 
 
 class _Object(msgspec.Struct):
@@ -102,23 +103,28 @@ class _Review(msgspec.Struct):
 
 
 class Api:
-    """One cluster's API. Every method raises `ApiError`."""
+    """A client for the API of one Kubernetes cluster. Every method raises `ApiError` if a request fails."""
 
     def __init__(self, connection: "ApiConnection", options: KubernetesOptions) -> None:
         self.connection = connection
         self._required_uid = options.cluster if options.verify_cluster else ""
         self._uid = ""
-        """Of the cluster that was identified last; empty if there is none."""
+        """The UID of the Kubernetes cluster from the latest successful identification. Empty if it is unknown."""
         self._bases = {NAMESPACES: "/api/v1"}
-        """By kind, the path of a version that serves it."""
+        """A cache of the API base path for each kind of object, such as `/apis/batch/v1`."""
 
     async def verify_cluster(self) -> None:
+        """Check that the server belongs to the configured cluster, unless this is disabled or already done."""
         if self._required_uid and not self._uid:
             await self.identify_cluster()
 
     async def identify_cluster(self) -> str:
-        """The cluster's UID. Empty if the account may not read it, and need not."""
-        uid = await self._read_uid()
+        """Return the cluster's UID, which is the UID of its `kube-system` namespace.
+
+        With `verify_cluster`, raise `ApiError` unless it is the configured UID. Without it, return "" if the account
+        may not read the UID.
+        """
+        uid = await self._read_cluster_uid()
         expected = self._required_uid
         if expected and not uid:
             remedy = "allow `get` of that namespace, or set verify_cluster = false"
@@ -129,106 +135,136 @@ class Api:
         self._uid = uid
         return uid
 
-    async def _read_uid(self) -> str:
-        answer = await self.connection.request("GET", await self._path(_SYSTEM), _METADATA)
-        is_denied = answer.status == HTTPStatus.FORBIDDEN and _decode(answer, _Status) is not None
-        return "" if is_denied else _expect(answer, _Object).metadata.uid
+    async def _read_cluster_uid(self) -> str:
+        response = await self.connection.request("GET", await self._build_object_path(_SYSTEM), _METADATA)
+        is_denied = response.status == HTTPStatus.FORBIDDEN and _try_decode(response, _Status) is not None
+        return "" if is_denied else _decode_or_raise(response, _Object).metadata.uid
 
     async def get(self, place: Place) -> FoundObject | None:
-        """Raises `WrongStore`, too."""
+        """Return an object's metadata and age, or None if the object does not exist.
+
+        Raise `WrongStore` if the server no longer identifies itself as the same cluster.
+        """
         await self.verify_cluster()
         expected = self._uid
-        answer = await self.connection.request("GET", await self._path(place), _METADATA)
-        if expected and await self._read_uid() != expected:
-            raise WrongStore(f"the server no longer shows that it belongs to the cluster {expected}")
-        if self._is_missing(place, answer):
+        response = await self.connection.request("GET", await self._build_object_path(place), _METADATA)
+        if expected and await self._read_cluster_uid() != expected:
+            raise WrongStore(f"the API server no longer identifies itself as the Kubernetes cluster {expected}")
+        if self._is_missing(place, response):
             return None
-        metadata = _expect(answer, _Object).metadata
-        age_s = None if answer.date_s is None else answer.date_s - metadata.creation_timestamp.timestamp()
+        metadata = _decode_or_raise(response, _Object).metadata
+        age_s = None if response.date_s is None else response.date_s - metadata.creation_timestamp.timestamp()
         return FoundObject(metadata, age_s)
 
     async def delete(self, place: Place, seen: Metadata) -> bool:
-        """Request the deletion of what `get` has returned. False if it has changed or gone since."""
+        """Request the deletion of an object, on condition that it still matches the metadata `seen`.
+
+        Return False if the object has changed or disappeared since it was read.
+        """
         request = {
             "apiVersion": "v1",
             "kind": "DeleteOptions",
             "preconditions": {"uid": seen.uid, "resourceVersion": seen.resource_version},
-            # A Job would leave its pods behind by default. In the foreground it stays until they are gone.
+            # By default, deleting a Job orphans its pods. With foreground deletion, the Job stays until they are gone.
             "propagationPolicy": "Background" if place.kind == NAMESPACES else "Foreground",
         }
-        answer = await self.connection.request("DELETE", await self._path(place), _METADATA, request)
-        status = _decode(answer, _Status)
-        if self._is_missing(place, answer) or (status is not None and status.reason == "Conflict"):
+        response = await self.connection.request("DELETE", await self._build_object_path(place), _METADATA, request)
+        status = _try_decode(response, _Status)
+        has_changed = status is not None and status.reason == "Conflict"
+        if self._is_missing(place, response) or has_changed:
             return False
-        if answer.status in (HTTPStatus.OK, HTTPStatus.ACCEPTED) and (status or _decode(answer, _Object)):
+        if response.status in (HTTPStatus.OK, HTTPStatus.ACCEPTED) and (status or _try_decode(response, _Object)):
             return True
-        error = _failure(answer)
-        if answer.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY) and status:
-            error.of_target = await self.may("delete", place)  # then an admission policy protects this object
+        error = _build_api_error(response)
+        if (
+            response.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY)
+            and status
+        ):
+            # If RBAC allows the deletion, an admission policy must be protecting this particular object.
+            error.of_target = await self.is_authorized("delete", place)
         raise error
 
-    async def may(self, verb: str, place: Place) -> bool:
-        """Whether the account has this right."""
-        asked = {"verb": verb, "group": place.group, "resource": place.plural, "namespace": place.namespace}
-        body = {"spec": {"resourceAttributes": asked | {"name": place.name}}}
+    async def is_authorized(self, verb: str, place: Place) -> bool:
+        """Ask the API server whether the account is authorized to perform `verb` on the object."""
+        attributes = {"verb": verb, "group": place.group, "resource": place.plural, "namespace": place.namespace}
+        body = {"spec": {"resourceAttributes": attributes | {"name": place.name}}}
         path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-        return _expect(await self.connection.request("POST", path, _JSON, body), _Review).status.allowed
+        response = await self.connection.request("POST", path, _JSON, body)
+        return _decode_or_raise(response, _Review).status.allowed
 
-    async def discover(self, kind: str) -> str:
-        """Find the path of a version that serves this kind. All versions show the same objects."""
+    async def discover_api_path(self, kind: str) -> str:
+        """Return the base path of an API version that serves this kind of object.
+
+        Any version will do, because all versions expose the same objects.
+        """
         if kind in self._bases:
             return self._bases[kind]
         plural, _, group = kind.partition(".")
-        for base in await self._versions(group):
-            for each in _expect(await self.connection.request("GET", base, _JSON), _Resources).resources:
+        for base in await self._list_version_paths(group):
+            response = await self.connection.request("GET", base, _JSON)
+            for each in _decode_or_raise(response, _Resources).resources:
                 if each.name == plural and each.namespaced:
                     return self._bases.setdefault(kind, base)
         remedy = "install it, or write it in `kinds` as `kubectl api-resources --namespaced -o name` does"
         raise ApiError(f"the server has no kind {kind} in namespaces; {remedy}")
 
-    async def _versions(self, group: str) -> list[str]:
+    async def _list_version_paths(self, group: str) -> list[str]:
         if not group:
             return ["/api/v1"]
-        answer = await self.connection.request("GET", f"/apis/{group}", _JSON)
-        versions = [] if answer.status == HTTPStatus.NOT_FOUND else _expect(answer, _Group).versions
+        response = await self.connection.request("GET", f"/apis/{group}", _JSON)
+        versions = [] if response.status == HTTPStatus.NOT_FOUND else _decode_or_raise(response, _Group).versions
         return [f"/apis/{group}/{each.version}" for each in versions]
 
-    async def _path(self, place: Place) -> str:
-        namespace = f"{await self.discover(place.kind)}/namespaces/{place.namespace}"
+    async def _build_object_path(self, place: Place) -> str:
+        namespace = f"{await self.discover_api_path(place.kind)}/namespaces/{place.namespace}"
         return namespace if place.kind == NAMESPACES else f"{namespace}/{place.plural}/{place.name}"
 
-    def _is_missing(self, place: Place, answer: ApiResponse) -> bool:
-        if answer.status != HTTPStatus.NOT_FOUND:
+    def _is_missing(self, place: Place, response: ApiResponse) -> bool:
+        """Return True if the response is the API server's "NotFound" for exactly this object.
+
+        After any other 404, the cached API path of the object's kind is dropped.
+        """
+        if response.status != HTTPStatus.NOT_FOUND:
             return False
-        status = _decode(answer, _Status)
+        status = _try_decode(response, _Status)
         if status and status.reason == "NotFound" and status.details == _Details(place.name, place.group, place.plural):
             return True
         if place.kind != NAMESPACES:
-            self._bases.pop(place.kind, None)  # an upgrade may have removed this version
+            self._bases.pop(place.kind, None)  # a Kubernetes upgrade may have removed the cached API version
         return False
 
 
-def _decode(answer: ApiResponse, into: type[T]) -> T | None:
+def _try_decode(response: ApiResponse, into: type[T]) -> T | None:
     try:
-        return msgspec.json.decode(answer.body, type=into)
+        return msgspec.json.decode(response.body, type=into)
     except (msgspec.DecodeError, UnicodeError):
         return None
 
 
-def _expect(answer: ApiResponse, into: type[T]) -> T:
-    if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED) or (read := _decode(answer, into)) is None:
-        raise _failure(answer)
-    return read
+def _decode_or_raise(response: ApiResponse, into: type[T]) -> T:
+    """Decode the body of a successful response as `into`. Raise `ApiError` if the status or the body is unexpected."""
+    if response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
+        raise _build_api_error(response)
+    decoded = _try_decode(response, into)
+    if decoded is None:
+        raise _build_api_error(response)
+    return decoded
 
 
-def _failure(answer: ApiResponse) -> ApiError:
-    """Only the API server's own refusal proves that nothing has happened. A proxy may have passed the request on."""
-    status = _decode(answer, _Status)
-    detail = shown(status.message, answer.secrets) if status else ", without a status of the Kubernetes API"
-    message = f"the server answered {answer.status}{detail}"
-    refused = status is not None and HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR
-    if answer.status == HTTPStatus.TOO_MANY_REQUESTS:
+def _build_api_error(response: ApiResponse) -> ApiError:
+    """Convert an unexpected response into an `ApiError`.
+
+    Only a 4xx `Status` from the API server itself proves that the request had no effect. A proxy that reports an error
+    may still have forwarded the request.
+    """
+    status = _try_decode(response, _Status)
+    detail = (
+        shown(status.message, response.secrets) if status else ", but its response is not a Kubernetes Status object"
+    )
+    message = f"the server answered {response.status}{detail}"
+    refused = status is not None and HTTPStatus.BAD_REQUEST <= response.status < HTTPStatus.INTERNAL_SERVER_ERROR
+    if response.status == HTTPStatus.TOO_MANY_REQUESTS:
         return BusyError(
-            f"the server answered {answer.status}, and asks for a delay", answer.again_in_s, untouched=refused
+            f"the server answered {response.status}, and asks for a delay", response.again_in_s, untouched=refused
         )
     return ApiError(message, untouched=refused)

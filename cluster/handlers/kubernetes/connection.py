@@ -1,12 +1,14 @@
-"""Authenticated requests to an API server. Only this file imports lightkube, and its HTTP client.
+"""Sends authenticated requests to a Kubernetes API server. Only this module imports lightkube and its HTTP client.
 
-lightkube interprets the kubeconfig. Its own `delete` takes no preconditions, so requests are made with the HTTP client.
+lightkube is used only to parse the kubeconfig. Its `delete` does not support preconditions, so requests are sent
+directly with the HTTP client.
 
 Invariants:
 
-- No variable, default file, proxy or redirect decides where a request goes. TLS always verifies the server.
-- A setting of the kubeconfig that would be ignored is refused, since it might have limited the account.
-- No error contains a credential. The texts of the libraries' errors and a plug-in's output may, so they are dropped.
+- No environment variable, default file, proxy or redirect decides where a request is sent. TLS always verifies the
+  server.
+- An unsupported kubeconfig setting is rejected instead of ignored, because it might be meant to restrict the account.
+- No error contains a credential. Library error messages and a plug-in's output might contain one, so they are dropped.
 
 Must not know: what is requested.
 """
@@ -44,7 +46,7 @@ from garbagetruck.base.reading import (
     read_text,
 )
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError, ApiResponse
-from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server, place_of_server
+from garbagetruck.cluster.handlers.kubernetes.options import KubernetesOptions, is_safe_server, normalize_server_url
 from garbagetruck.cluster.handlers.services import retry_after_s, secrets_in
 
 CONNECT_TIMEOUT_S = 5.0
@@ -58,24 +60,29 @@ _UNSUPPORTED = {
 
 
 class ApiConnection:
-    """The connections to one API server. Used on one loop."""
+    """An HTTP client for one Kubernetes API server. It must be used on a single event loop."""
 
     def __init__(self, options: KubernetesOptions) -> None:
         self._options = options
         self._client: httpx2.AsyncClient | None = None
 
     def open(self) -> None:
-        """Read the files, and connect to nothing yet. Blocks. Raises `ApiError`."""
+        """Read the kubeconfig or service account files, and create the HTTP client without connecting.
+
+        This blocks. Raise `ApiError` if the files are unusable.
+        """
         options = self._options
         source = options.kubeconfig or options.service_account
         try:
-            config, for_plug_in = (
-                _from_kubeconfig(options) if options.kubeconfig else (_from_service_account(options), {})
-            )
+            for_plug_in: dict[str, object] = {}
+            if options.kubeconfig:
+                config, for_plug_in = _load_kubeconfig(options)
+            else:
+                config = _load_service_account(options)
             self._client = httpx2.AsyncClient(
                 base_url=config.cluster.server,
-                verify=_tls_context(config),
-                auth=_auth(config, for_plug_in),
+                verify=_create_tls_context(config),
+                auth=_create_auth(config, for_plug_in),
                 follow_redirects=False,
                 timeout=httpx2.Timeout(ANSWER_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
                 trust_env=False,
@@ -90,9 +97,9 @@ class ApiConnection:
 
     @property
     def server(self) -> str:
-        """Where requests go, in one spelling."""
+        """The normalized address of the API server."""
         assert self._client is not None, "it was opened"
-        return place_of_server(str(self._client.base_url))
+        return normalize_server_url(str(self._client.base_url))
 
     async def close(self) -> None:
         client = self._client
@@ -103,7 +110,10 @@ class ApiConnection:
     async def request(
         self, method: str, path: str, accept: str, body: Mapping[str, object] | None = None
     ) -> ApiResponse:
-        """Send it once, or after a 401 once more with a new token. Raises `ApiError` if there is no answer."""
+        """Send a request and return the response. Raise `ApiError` if no response is received.
+
+        The request is retried only after a 401, once, with a refreshed token.
+        """
         assert self._client is not None, "it was opened"
         server = self._client.base_url
         content = bytearray()
@@ -132,22 +142,25 @@ class ApiConnection:
         )
 
 
-def _from_service_account(options: KubernetesOptions) -> SingleConfig:
+def _load_service_account(options: KubernetesOptions) -> SingleConfig:
+    """Build a client configuration from the `server` option and the service account's `token` and `ca.crt` files."""
     folder = Path(options.service_account)
     parts = {
         "cluster": {"server": options.server, "certificate-authority": str(folder / "ca.crt")},
         "user": {"tokenFile": str(folder / "token")},
         "context": {"cluster": "own", "user": "own"},
     }
-    config = KubeConfig.from_dict({f"{part}s": [{"name": "own", part: each}] for part, each in parts.items()}).get(
-        "own"
-    )
+    document = {f"{part}s": [{"name": "own", part: each}] for part, each in parts.items()}
+    config = KubeConfig.from_dict(document).get("own")
     assert config is not None, "it has this context"
     return config
 
 
-def _from_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str, object]]:
-    """The context, and what its plug-in has asked to be told."""
+def _load_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str, object]]:
+    """Load and validate the configured context of the kubeconfig.
+
+    Return the context, and the extra `spec` fields for its `exec` plug-in if that sets `provideClusterInfo`.
+    """
     path = options.kubeconfig
     written = _read_yaml(path)
     whole = KubeConfig.from_dict(written, fname=path)
@@ -155,47 +168,54 @@ def _from_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str
         raise ApiError(f"{path} has no context {options.context!r}; name one of {', '.join(whole.contexts)}")
     config = whole.get(options.context)
     assert config is not None, "it has this context"
-    chosen = {
-        part: {each["name"]: each[part] for each in written.get(f"{part}s", ())}.get(getattr(config.context, part), {})
-        for part in _UNSUPPORTED
-    }
+    chosen = {}  # the raw `cluster` and `user` entries that the context refers to
+    for part in _UNSUPPORTED:
+        entries_by_name = {each["name"]: each[part] for each in written.get(f"{part}s", ())}
+        chosen[part] = entries_by_name.get(getattr(config.context, part), {})
     for part, keys in _UNSUPPORTED.items():
         for key in keys:
             if chosen[part].get(key):
                 raise ApiError(f"{path} sets `{key}`, which is not supported; use a context without it")
-    if not is_safe_server(chosen["cluster"].get("server", "")):  # without one, lightkube would try localhost
+    # The raw value is checked, because lightkube replaces a missing server with localhost.
+    if not is_safe_server(chosen["cluster"].get("server", "")):
         raise ApiError(f"the server in {path} has no TLS, or holds more than an address; write https://HOST[:PORT]")
-    if (chosen["user"].get("exec") or {}).get("provideClusterInfo"):
+    plug_in = chosen["user"].get("exec") or {}
+    if plug_in.get("provideClusterInfo"):
         return config, {"cluster": _describe_cluster(config, chosen["cluster"])}
     return config, {}
 
 
 def _describe_cluster(config: SingleConfig, written: Mapping[str, Any]) -> dict[str, object]:
-    """`spec.cluster` of an `ExecCredential`, by which one plug-in chooses the token for each of several clusters."""
-    told = {key: written[key] for key in ("server", "certificate-authority-data") if written.get(key)}
+    """Build the `spec.cluster` field of an `ExecCredential`, from which an `exec` plug-in picks the right token."""
+    cluster_info = {key: written[key] for key in ("server", "certificate-authority-data") if written.get(key)}
     if path := config.cluster.certificate_auth:
-        told["certificate-authority-data"] = base64.b64encode(read_pem(config.abs_file(path))).decode()
+        cluster_info["certificate-authority-data"] = base64.b64encode(read_pem(config.abs_file(path))).decode()
     extensions = {each["name"]: each["extension"] for each in written.get("extensions") or ()}
-    return told | {"config": extensions.get("client.authentication.k8s.io/exec")}
+    return cluster_info | {"config": extensions.get("client.authentication.k8s.io/exec")}
 
 
 def _read_yaml(path: str) -> Any:
+    """Read a YAML file, after checking that it is not too large or too deeply nested."""
     text = read_text(path, PEM_BYTES_MAX)
     depth = 0
     with blaming(path):
-        for values, event in enumerate(yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))):
-            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+        loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+        for values, event in enumerate(yaml.parse(text, loader)):
+            if isinstance(event, yaml.CollectionStartEvent):
+                depth += 1
+            elif isinstance(event, yaml.CollectionEndEvent):
+                depth -= 1
             check_bounds(depth=depth, values=values)
     return yaml.safe_load(text)
 
 
-def _tls_context(config: SingleConfig) -> ssl.SSLContext:
+def _create_tls_context(config: SingleConfig) -> ssl.SSLContext:
     cluster = config.cluster
     user = config.user
     with ExitStack() as files:
 
-        def pem(path: str | None, data: str | None) -> str:
-            """OpenSSL loads keys only from files."""
+        def make_pem_file(path: str | None, data: str | None) -> str:
+            """Return the path of a PEM file. Inline base64 `data` is written to a temporary file for OpenSSL."""
             if path and not data:
                 return files.enter_context(pem_path(config.abs_file(path)))
             file = files.enter_context(NamedTemporaryFile(buffering=0))
@@ -203,32 +223,33 @@ def _tls_context(config: SingleConfig) -> ssl.SSLContext:
             return file.name
 
         if path := cluster.certificate_auth:
-            context = ssl.create_default_context(cafile=pem(path, None))
+            context = ssl.create_default_context(cafile=make_pem_file(path, None))
         elif cluster.certificate_auth_data:
-            context = ssl.create_default_context(cafile=pem(None, cluster.certificate_auth_data))
+            context = ssl.create_default_context(cafile=make_pem_file(None, cluster.certificate_auth_data))
         else:
             context = httpx2.create_ssl_context(trust_env=False)
         if user and (user.client_cert or user.client_cert_data):
-            certificate = pem(user.client_cert, user.client_cert_data)
-            key = pem(user.client_key, user.client_key_data)
-            context.load_cert_chain(certificate, key, password="")  # without one, OpenSSL would ask on the terminal
-    # Python 3.13 sets this, and then rejects authorities that kubectl accepts, as those of old EKS clusters.
+            certificate = make_pem_file(user.client_cert, user.client_cert_data)
+            key = make_pem_file(user.client_key, user.client_key_data)
+            # Without a password argument, OpenSSL would prompt on the terminal if the key is encrypted.
+            context.load_cert_chain(certificate, key, password="")
+    # Python 3.13 enables strict X.509 checks, which reject CAs that kubectl accepts, such as those of old EKS clusters.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 
-def _auth(config: SingleConfig, for_plug_in: Mapping[str, object]) -> httpx2.Auth | None:
+def _create_auth(config: SingleConfig, for_plug_in: Mapping[str, object]) -> httpx2.Auth | None:
     if (user := config.user) is None:
         return None
     if user.exec:
-        return _PlugIn(user.exec, Path(config.abs_file(".")), for_plug_in)
+        return _ExecPlugInAuth(user.exec, Path(config.abs_file(".")), for_plug_in)
     if user.token_file:
-        return _Token(partial(read_first_line, config.abs_file(user.token_file)))
-    return None if user.token is None else _Token(partial(str, user.token))
+        return _TokenAuth(partial(read_first_line, config.abs_file(user.token_file)))
+    return None if user.token is None else _TokenAuth(partial(str, user.token))
 
 
-class _Token(httpx2.Auth):
-    """Reads a token again after a 401, since the kubelet replaces its file."""
+class _TokenAuth(httpx2.Auth):
+    """Bearer token authentication that reloads the token after a 401, because the kubelet rotates the token file."""
 
     def __init__(self, read: Callable[[], str]) -> None:
         self._read = read
@@ -245,17 +266,19 @@ class _Token(httpx2.Auth):
                 yield request
 
 
-class _PlugIn(httpx2.Auth):
-    """Gets tokens from a kubeconfig's `exec` plug-in.
+class _ExecPlugInAuth(httpx2.Auth):
+    """Bearer token authentication that gets its tokens from a kubeconfig's `exec` plug-in.
 
-    lightkube's own refuses version 1 of the protocol, runs a process for each request that waits, and leaves one that
-    hangs behind.
+    lightkube's implementation is not used, because it rejects version 1 of the protocol, starts one process for each
+    waiting request, and does not kill a process that hangs.
     """
 
     def __init__(self, plug_in: Any, folder: Path, spec: Mapping[str, object]) -> None:
         self._plug_in = plug_in
-        asked = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False, **spec}}
-        self._asked = json.dumps(asked, default=str)  # YAML has dates
+        exec_info = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False, **spec}}
+        self._exec_info_json = json.dumps(
+            exec_info, default=str
+        )  # YAML values may be dates, which JSON cannot represent
         self._program = str(folder / plug_in.command) if "/" in plug_in.command else plug_in.command
         self._token = ""
         self._renewing = asyncio.Lock()
@@ -268,14 +291,17 @@ class _PlugIn(httpx2.Auth):
                 return
         async with self._renewing:
             if self._token == tried:
-                self._token = await self._run()
+                self._token = await self._fetch_token()
         request.headers["Authorization"] = f"Bearer {self._token}"
         yield request
 
-    async def _run(self) -> str:
+    async def _fetch_token(self) -> str:
+        """Run the plug-in, and return the token that it prints. Kill its process group if this call is cancelled."""
         plug_in = self._plug_in
         failure = f"the kubeconfig's plug-in {self._program}"
-        variables = {each.name: each.value for each in plug_in.env or ()} | {"KUBERNETES_EXEC_INFO": self._asked}
+        variables = {each.name: each.value for each in plug_in.env or ()} | {
+            "KUBERNETES_EXEC_INFO": self._exec_info_json
+        }
         try:
             process = await asyncio.create_subprocess_exec(
                 self._program,
@@ -296,6 +322,8 @@ class _PlugIn(httpx2.Auth):
             await process.wait()
             raise
         with suppress(ValueError, LookupError, TypeError):
-            if not process.returncode and isinstance(token := json.loads(output)["status"]["token"], str):
-                return token
+            if not process.returncode:
+                token = json.loads(output)["status"]["token"]
+                if isinstance(token, str):
+                    return token
         raise ApiError(f"{failure} gave no token, and ended with {process.returncode}; run it by hand to see why")

@@ -1,13 +1,13 @@
-"""The `kubernetes` handler: a cleanup deletes one object, the first that it sees under its name, and waits for its end.
+"""The `kubernetes` handler. A cleanup deletes the object that it first observed, and waits until that is gone.
 
 Invariants:
 
-- An object is deleted only if it has the label, has the UID that the cleanup's first claim committed, and was not
-  created after lease and grace had ended. Otherwise it stays, and the cleanup becomes a dead letter: the name is not
-  clean, and the resource's later cleanups might delete what the object uses.
-- A cleanup ends only when the object is gone, which is after its finalizers and those of its dependents that
-  have `blockOwnerDeletion`.
-- An object that somebody else is deleting is awaited, and does not count as deleted here.
+- An object is deleted only if it has the configured label, has the UID that the cleanup's first claim committed, and
+  was not created after the lease and the grace had ended. Otherwise the object stays, and the cleanup becomes a dead
+  letter. It cannot count as done, because the resource's later cleanups might delete something that the object uses.
+- A cleanup ends only when the object is gone. That happens after its finalizers have run, and those of its dependents
+  that have `blockOwnerDeletion`.
+- If somebody else is deleting the object, the cleanup waits for that, and does not count it as its own deletion.
 
 Must not know: URLs, lightkube.
 """
@@ -30,20 +30,26 @@ from garbagetruck.cluster.handlers.kubernetes.options import (
     SCHEME,
     KubernetesOptions,
     Place,
-    example_of,
-    locate,
-    store_of,
+    describe_store,
+    make_example_namespace,
+    parse_location,
 )
 
 CHECK_TIMEOUT_S = 20.0
 DELETIONS_PER_ATTEMPT_MAX = 5
-"""Any change of an object, as of its status, fails the deletion's precondition. The object is then read again."""
+"""The maximum number of times that one attempt reads an object and tries to delete it.
+
+Retries are needed because any change to the object, even to its status, fails the deletion's precondition.
+"""
 AGE_MARGIN_S = 2.0
-"""The server gives both the creation time and its own time in whole seconds."""
+"""The margin of error for an object's age.
+
+The API server reports its clock and creation times only in whole seconds.
+"""
 
 
 class KubernetesHandler(Handler):
-    """Deletes labelled objects of the named kinds and namespaces, in one cluster."""
+    """A cleanup handler that deletes labelled objects of the configured kinds in one Kubernetes cluster."""
 
     scheme: ClassVar[str] = SCHEME
 
@@ -52,11 +58,11 @@ class KubernetesHandler(Handler):
     def __init__(self, options: KubernetesOptions, run_blocking: RunBlocking) -> None:
         self._options = options
         self._run_blocking = run_blocking
-        self._stores = (store_of(options),)
+        self._stores = (describe_store(options),)
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        return locate(parameters, self._options).target(self._options.cluster)
+        return parse_location(parameters, self._options).target(self._options.cluster)
 
     @override
     def watched_files(self) -> Sequence[str]:
@@ -70,21 +76,28 @@ class KubernetesHandler(Handler):
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        """Without a UID, a kubeconfig's server stands in for it: the place names only the file, which may change."""
+        """Return the Kubernetes cluster's UID as the store's id.
+
+        If the UID is not readable and a kubeconfig is used, return the server's address instead. The handler's options
+        then name only the kubeconfig file, which could be edited to point at another cluster.
+        """
         if uid := await self._api.identify_cluster():
             return {"": uid}
         return {"": self._api.connection.server} if self._options.kubeconfig else {}
 
     @override
     def check(self) -> Sequence[str]:
-        """Connects, and asks for kinds and rights. Blocks, and must not be called on a loop."""
+        """Connect to the API server, check the configured kinds and permissions, and return the problems found.
+
+        This blocks, and must not be called from an event loop.
+        """
         return asyncio.run(KubernetesHandler(self._options, run_directly).problems())
 
     @override
     async def start(self) -> None:
-        self._api = await self._run_blocking(self._open)
+        self._api = await self._run_blocking(self._create_api)
 
-    def _open(self) -> Api:
+    def _create_api(self) -> Api:
         with importing_libraries():
             from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
         connection = ApiConnection(self._options)
@@ -93,10 +106,13 @@ class KubernetesHandler(Handler):
 
     @override
     async def probe(self) -> None:
-        """Raise if this is another cluster, or if nothing can be deleted. A missing kind or right stops no other."""
+        """Raise `ApiError` if the server belongs to the wrong cluster, or no configured kind can be deleted.
+
+        One missing kind or permission does not disable the others.
+        """
         await self._api.verify_cluster()
         problems = []
-        async for problem in self._survey():
+        async for problem in self._check_kinds_and_permissions():
             if problem is None:
                 return
             problems.append(problem)
@@ -109,79 +125,91 @@ class KubernetesHandler(Handler):
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
         try:
-            found = await self._find(locate(parameters, self._options))
+            found = await self._find_object(parse_location(parameters, self._options))
         except BusyError as error:
             raise NotYet(str(error), again_in_s=error.again_in_s) from error
         return ABSENT if found is None else found.metadata.uid
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        place = locate(call.parameters, self._options)
+        place = parse_location(call.parameters, self._options)
         for _ in range(DELETIONS_PER_ATTEMPT_MAX):
             try:
-                found = await self._find(place)
+                found = await self._find_object(place)
             except ApiError as error:
-                return _result_of(error, untouched=True)
+                return _convert_error_to_result(error, untouched=True)
             if found is None:
                 return CleanupResult.already_gone()
-            if (result := _without_deleting(found, call, self._options.label)) is not None:
+            if (result := _result_if_not_deletable(found, call, self._options.label)) is not None:
                 return result
             try:
                 if await self._api.delete(place, found.metadata):
                     return CleanupResult.accepted("Kubernetes has accepted the deletion")
             except ApiError as error:
-                return _result_of(error, untouched=error.untouched)
+                return _convert_error_to_result(error, untouched=error.untouched)
         message = f"the object changed {DELETIONS_PER_ATTEMPT_MAX} times between reading and deleting it"
         return CleanupResult.failed(message, of_target=True, untouched=True)
 
-    async def _find(self, place: Place) -> FoundObject | None:
+    async def _find_object(self, place: Place) -> FoundObject | None:
+        """Return the named object, or None if it does not exist or does not have the UID that the cleanup specifies."""
         found = await self._api.get(place)
-        return found if found is not None and place.uid in ("", found.metadata.uid) else None
+        if found is None:
+            return None
+        has_other_uid = place.uid and place.uid != found.metadata.uid
+        return None if has_other_uid else found
 
     async def problems(self) -> list[str]:
-        """Start, find all that is wrong, and stop."""
+        """Start the handler, collect all problems with its connection, kinds and permissions, and stop it again."""
         try:
             async with AsyncExitStack() as started, asyncio.timeout(CHECK_TIMEOUT_S):
                 await self.start()
                 started.push_async_callback(self.stop)
                 await self._api.verify_cluster()
-                return list(dict.fromkeys([problem async for problem in self._survey() if problem is not None]))
+                problems = [problem async for problem in self._check_kinds_and_permissions() if problem is not None]
+                return list(dict.fromkeys(problems))  # this removes duplicates, and keeps the order
         except AttemptError as error:
             return [str(error)]
         except TimeoutError:
-            return [f"the API server did not answer in {CHECK_TIMEOUT_S:g} s; see that it can be reached"]
+            return [f"the API server did not answer in {CHECK_TIMEOUT_S:g} s; check that it is reachable"]
 
-    async def _survey(self) -> AsyncIterator[str | None]:
-        """For each kind and namespace, what keeps the handler from cleaning there, or None."""
+    async def _check_kinds_and_permissions(self) -> AsyncIterator[str | None]:
+        """For each configured kind and namespace, yield what prevents deletions there, or None if nothing does."""
         for kind in self._options.kinds:
             try:
-                await self._api.discover(kind)
+                await self._api.discover_api_path(kind)
             except ApiError as error:
                 yield str(error)
                 continue
             for pattern in self._options.namespaces:
-                namespace = example_of(pattern)
-                place = Place(kind, namespace, namespace if kind == NAMESPACES else "")
-                denied = " or ".join([verb for verb in ("get", "delete") if not await self._api.may(verb, place)])
+                namespace = make_example_namespace(pattern)
+                name = namespace if kind == NAMESPACES else ""
+                place = Place(kind, namespace, name)
+                denied = " or ".join(
+                    [verb for verb in ("get", "delete") if not await self._api.is_authorized(verb, place)]
+                )
                 role = "Role" if namespace == pattern and kind != NAMESPACES else "ClusterRole"
-                yield f"the account may not {denied} {kind} in {pattern}; allow it with a {role}" if denied else None
+                if denied:
+                    yield f"the account may not {denied} {kind} in {pattern}; allow it with a {role}"
+                else:
+                    yield None
 
 
-def _without_deleting(found: FoundObject, call: CleanupCall, label: str) -> CleanupResult | None:
-    """How the attempt ends if this object must not be deleted now, or None."""
+def _result_if_not_deletable(found: FoundObject, call: CleanupCall, label: str) -> CleanupResult | None:
+    """Return the attempt's result if no delete request should be sent for this object now, or None to go ahead."""
     metadata = found.metadata
     if metadata.deletion_timestamp is not None:
-        # The cluster remembers whether an earlier attempt has requested this deletion.
+        # `put_off` takes no credit for the deletion. GarbageTruck has recorded whether an earlier attempt requested it.
         waits = f", and waits for the finalizers {', '.join(metadata.finalizers)}" if metadata.finalizers else ""
         return CleanupResult.accepted(f"the object is terminating{waits}", put_off=True)
-    if (reason := _reason_to_spare(found, call, label)) is not None:
+    if (reason := _find_reason_not_to_delete(found, call, label)) is not None:
         return CleanupResult.failed(reason, retryable=False, of_target=True, untouched=True)
     if metadata.uid != call.identity:
         return changed(call.identity, metadata.uid).result(untouched=True)
     return None if call.may_proceed() else CleanupResult.failed(STOPPED, untouched=True)
 
 
-def _reason_to_spare(found: FoundObject, call: CleanupCall, label: str) -> str | None:
+def _find_reason_not_to_delete(found: FoundObject, call: CleanupCall, label: str) -> str | None:
+    """Return why the object must not be deleted (it was re-created, is too new, or lacks the label), or None."""
     uid = found.metadata.uid
     first = call.first_identity or call.identity
     remedy = "delete it yourself and retry the cleanup, or discard the cleanup"
@@ -198,7 +226,7 @@ def _reason_to_spare(found: FoundObject, call: CleanupCall, label: str) -> str |
     return None
 
 
-def _result_of(error: ApiError, *, untouched: bool) -> CleanupResult:
+def _convert_error_to_result(error: ApiError, *, untouched: bool) -> CleanupResult:
     if isinstance(error, BusyError):
         return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=untouched)
     return error.result(untouched=untouched)
