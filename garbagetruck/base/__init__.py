@@ -1,1 +1,1 @@
-"""Small tools that every layer may use. They know nothing of leases, the cluster or its API."""
+"""Small utilities and shared constants that every layer may import. They do not depend on the cluster or its API."""

@@ -1,6 +1,7 @@
-"""Splits and joins network addresses: `host:port`, or `[ipv6]:port`.
+"""Parses and formats network addresses of the form `host:port` or `[ipv6]:port`.
 
-A host is held without brackets. The caller decides which hosts it accepts, and names its own key or flag.
+A parsed host has no brackets. The caller decides which hosts it accepts, and adds the name of the setting or flag to
+any error.
 """
 
 import ipaddress
@@ -13,13 +14,16 @@ _ADDRESS = re.compile(r"(?:\[(?P<bracketed>.*)\]|(?P<host>.*)):(?P<port>[0-9]{1,
 
 
 class AddressError(ValueError):
-    """The text is not an address; the message says why."""
+    """The text is not a valid `host:port` address. The message explains why."""
 
 
 def split_address(address: str) -> tuple[str, int]:
     """Return the host and the port. Raises `AddressError` if either is missing, or the port is out of range."""
     match = _ADDRESS.fullmatch(address)
-    if match is None or not (host := match["bracketed"] or match["host"]):
+    host = ""
+    if match is not None:
+        host = match["bracketed"] or match["host"]
+    if match is None or not host:
         raise AddressError(f"{address!r} is not HOST:PORT")
     port = int(match["port"])
     if not 1 <= port <= PORT_MAX:
@@ -28,12 +32,12 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """The reverse of `split_address`: an IPv6 host gets its brackets."""
+    """Format a host and a port as `host:port`, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is `localhost` or a loopback address. Resolves nothing."""
+    """Return True if the host is `localhost` or a loopback IP address. No DNS lookup is made."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -41,5 +45,10 @@ def is_loopback(host: str) -> bool:
 
 
 def listening_host(host: str) -> str:
-    """The host to bind. `::` means every address, also on a machine without IPv6, as it does for gRPC."""
-    return "0.0.0.0" if host == "::" and not socket.has_dualstack_ipv6() else host  # noqa: S104 - it was asked for
+    """Return the host to bind a listening socket to.
+
+    As in gRPC, `::` means all interfaces, so it is replaced with `0.0.0.0` on a machine without dual-stack IPv6.
+    """
+    if host == "::" and not socket.has_dualstack_ipv6():
+        return "0.0.0.0"  # noqa: S104 - the caller asked for all interfaces
+    return host

@@ -1,15 +1,15 @@
-"""The delays between the attempts of something that keeps failing. The caller sleeps, and decides when to give up.
+"""Computes exponential backoff delays for retries. The caller does the sleeping, and decides when to give up.
 
-The delays of cleanups and breakers are replicated state, so `cluster.machine` computes its own.
+The retry delays of cleanups and circuit breakers are replicated state, so `cluster.machine` computes those separately.
 """
 
 from random import Random
 
 
 class Backoff:
-    """Delays that double from `first_s` up to `longest_s`.
+    """Exponential backoff: a series of delays that double from `first_s` up to `longest_s`.
 
-    With `jitter`, each delay is shortened at random by up to a half, so that many callers do not retry together.
+    With `jitter`, each delay is randomly shortened by up to half, so that many callers do not retry at the same moment.
     """
 
     def __init__(self, first_s: float, longest_s: float, *, jitter: Random | None = None) -> None:
@@ -25,5 +25,5 @@ class Backoff:
         return delay_s if self._jitter is None else delay_s * self._jitter.uniform(0.5, 1.0)
 
     def reset(self) -> None:
-        """Begin with the first delay again, as after a success."""
+        """Restart from the shortest delay, for example after a success."""
         self._next_s = self._first_s

@@ -1,4 +1,4 @@
-"""Cuts items into batches, as `itertools.batched` does from Python 3.12 on."""
+"""Splits an iterable into batches, like `itertools.batched` in Python 3.12 and later."""
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -8,7 +8,10 @@ T = TypeVar("T")
 
 
 def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
-    """Only the last batch may be shorter. Several of these may share one iterator, and each item goes to one."""
-    left = iter(items)
-    while batch := list(islice(left, size)):
+    """Yield the items in lists of `size`. Only the last list may be shorter.
+
+    Several of these generators can share one iterator, and each item is then yielded by exactly one of them.
+    """
+    remaining = iter(items)
+    while batch := list(islice(remaining, size)):
         yield batch

@@ -1,31 +1,39 @@
-"""Parses and prints durations such as `1500ms`, `30s`, `5m`, `1h30m`, `7d` and `2w`, for flags and configuration.
+"""Parses and formats durations such as `1500ms`, `30s`, `5m`, `1h30m`, `7d` and `2w`, for flags and configuration.
 
 A duration is a whole, non-negative number of milliseconds, and `parse_duration_ms(format_duration(n)) == n`. The caller
-checks bounds and names its own key or flag.
+checks its own bounds, and adds the name of the setting or flag to any error.
 """
 
 import re
 import reprlib
 
 DURATION_MS_MAX = 2**53
-"""A longer duration is a typing error, and JSON readers would round it."""
+"""The longest accepted duration. A longer one must be a typo, and JSON parsers would round it."""
 
 _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _READ_UNIT_MS = {**_UNIT_MS, "w": 7 * _UNIT_MS["d"]}
-"""Weeks are never written: stored sentences have durations, and older versions read what this one writes."""
+"""The units that are accepted when parsing, in milliseconds. They include weeks.
+
+Durations are never formatted in weeks, because they appear in stored messages, and older versions must be able to parse
+them.
+"""
 _DIGITS_MAX = 17
-"""So many digits exceed the longest duration in any unit, so further ones are not read."""
+"""The number of digits that are parsed.
+
+A number this long exceeds the maximum in any unit, so the rest can be ignored.
+"""
 _PATTERN = re.compile("".join(rf"(?:(?P<{unit}>[0-9]+(?:\.[0-9]{{1,9}})?){unit})?" for unit in reversed(_READ_UNIT_MS)))
 
 
 class DurationError(ValueError):
-    """The text is not a duration; the message says what was read and what would have been understood."""
+    """The text is not a valid duration. The message quotes the text, and explains what is accepted."""
 
 
 def parse_duration_ms(text: str) -> int:
-    """Read `30s`, `1.5h` or `1h30m` as milliseconds. Several units go from the largest to the smallest. `0` needs none.
+    """Parse a duration such as `30s`, `1.5h` or `1h30m` into milliseconds.
 
-    Raises `DurationError` for anything else: no unit, a sign, a fraction of a millisecond, or more than 2**53 ms.
+    Units must be in descending order, and a plain `0` needs no unit. Raise `DurationError` for a missing unit, a sign,
+    a fraction of a millisecond, more than 2**53 ms, or any other text.
     """
     if text.strip() == "0":
         return 0
@@ -38,7 +46,10 @@ def parse_duration_ms(text: str) -> int:
     duration_ms = 0
     for unit, number in match.groupdict("0").items():
         whole, _, fraction = number.lstrip("0").partition(".")
-        part_ms, rest = divmod(int(whole[:_DIGITS_MAX] + fraction or "0") * _READ_UNIT_MS[unit], 10 ** len(fraction))
+        # Integer arithmetic keeps this exact: 1.5h is computed as 15 hours divided by 10.
+        digits = whole[:_DIGITS_MAX] + fraction
+        scaled_ms = int(digits or "0") * _READ_UNIT_MS[unit]
+        part_ms, rest = divmod(scaled_ms, 10 ** len(fraction))
         if rest:
             raise DurationError(f"{shown} is finer than a millisecond; round it to whole milliseconds")
         duration_ms += part_ms
@@ -49,7 +60,7 @@ def parse_duration_ms(text: str) -> int:
 
 
 def format_duration(duration_ms: int) -> str:
-    """Write a duration with the largest unit that keeps it whole: 90000 is `90s`, 120000 is `2m`, 0 is `0s`."""
+    """Format a duration exactly, in the largest unit that divides it: 90000 is `90s`, 120000 is `2m`, and 0 is `0s`."""
     if duration_ms == 0:
         return "0s"
     unit, size_ms = next((unit, size) for unit, size in reversed(_UNIT_MS.items()) if duration_ms % size == 0)
@@ -57,14 +68,18 @@ def format_duration(duration_ms: int) -> str:
 
 
 def format_remaining(duration_ms: int) -> str:
-    """Write a remaining time, truncated to its two largest units: `56m38s`; below a second, `980ms`.
+    """Format a remaining time, truncated to its two largest units, such as `56m38s`, or `980ms` below one second.
 
-    `format_duration` would keep each millisecond, and show `3398089ms`.
+    This is more readable than `format_duration`, which is exact and would show `3398089ms`.
     """
     if duration_ms < _UNIT_MS["s"]:
         return format_duration(duration_ms)
     units = list(reversed(_UNIT_MS.items()))
     largest = next(place for place, (_, size_ms) in enumerate(units) if duration_ms >= size_ms)
-    (unit, size_ms), (next_unit, next_size_ms) = units[largest : largest + 2]
+    unit, size_ms = units[largest]
+    next_unit, next_size_ms = units[largest + 1]
     rest = duration_ms % size_ms // next_size_ms
-    return f"{duration_ms // size_ms}{unit}" + (f"{rest}{next_unit}" if rest and next_unit != "ms" else "")
+    text = f"{duration_ms // size_ms}{unit}"
+    if rest and next_unit != "ms":
+        text += f"{rest}{next_unit}"
+    return text

@@ -1,7 +1,8 @@
 """Writes small files so that a crash or a power loss leaves either the old content or the new.
 
-Every function blocks, and raises `OSError`. A `mode` is reduced by the umask, and holds from the file's creation on, so
-that a secret is never readable by others. Raft's files are written through `cluster.raft.disk`, which can be simulated.
+Every function blocks, and may raise `OSError`. A `mode` is reduced by the umask, and applies from the moment the file
+is created, so that a secret is never readable by other users. Raft does not use this module. Its files are written
+through `cluster.raft.disk`, which can be simulated.
 """
 
 import os
@@ -20,11 +21,17 @@ PRIVATE = 0o600
 
 _ORDINARY = 0o666
 _NAME_CHARACTERS_MAX = 60
-"""With a random part and the suffix, so many characters of UTF-8 still fit into the 255 bytes of a name."""
+"""How many characters of a file's name are kept in the name of its temporary file.
+
+This many UTF-8 characters, a random part and the suffix always fit the 255-byte limit for file names.
+"""
 
 
 def is_there(path: Path) -> bool:
-    """False only if the file system says that nothing is there. `exists` is also false after other errors."""
+    """Return True if the path exists, and False only if the file system reports that it does not.
+
+    Unlike `Path.exists`, this raises all other errors instead of returning False.
+    """
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
@@ -33,7 +40,10 @@ def is_there(path: Path) -> bool:
 
 
 def listed(folder: Path, pattern: str = "*") -> list[Path]:
-    """The entries whose names match; none if the folder is missing. `glob` also finds none after other errors."""
+    """Return the entries of a folder whose names match `pattern`, or an empty list if the folder does not exist.
+
+    Unlike `Path.glob`, this raises all other errors instead of returning nothing.
+    """
     try:
         return [each for each in folder.iterdir() if fnmatchcase(each.name, pattern)]
     except FileNotFoundError:
@@ -41,41 +51,41 @@ def listed(folder: Path, pattern: str = "*") -> list[Path]:
 
 
 def replace_file(path: Path, content: bytes | str, *, mode: int = _ORDINARY, shared_folder: bool = False) -> None:
-    """Create or replace `path`, atomically and durably. Text is written as UTF-8. See `replacing`."""
+    """Create or replace a file atomically and durably. Text is written as UTF-8. See `replacing` for the options."""
     with replacing(path, mode=mode, shared_folder=shared_folder) as file:
-        file.write(_encoded(content))
+        file.write(_to_bytes(content))
 
 
 @contextmanager
 def replacing(path: Path, *, mode: int = _ORDINARY, shared_folder: bool = False) -> Iterator[BinaryIO]:
-    """Yield a new file, which replaces `path` atomically and durably when the block ends. If it raises, `path` stays.
+    """Yield a temporary file that replaces `path` atomically and durably when the `with` block ends.
 
-    The new file is `NAME.tmp`, so the next write removes what a crash has left. In a `shared_folder`, where another
-    writer may use that name, the name also has a random part.
+    If the block raises, `path` is unchanged. The temporary file is named `NAME.tmp`, so the next write removes one that
+    a crash left behind. With `shared_folder`, where another writer may use that name, the name also gets a random part.
     """
     name = f"{path.name[:_NAME_CHARACTERS_MAX]}.{secrets.token_hex(4)}" if shared_folder else path.name
     unfinished = path.with_name(name + UNFINISHED)
     if not shared_folder:
         unfinished.unlink(missing_ok=True)
-    with _creating(unfinished, mode) as file:
+    with _create_and_sync(unfinished, mode) as file:
         yield file
-    with _removed_on_failure(unfinished):
+    with _remove_on_failure(unfinished):
         unfinished.replace(path)
     sync_folder(path.parent)
 
 
 def create_file(path: Path, content: bytes | str, *, mode: int = _ORDINARY) -> None:
-    """Create `path` durably. Raises FileExistsError if the name is taken, even by a dangling link.
+    """Create a new file durably. Raise `FileExistsError` if the name exists, even as a dangling symlink.
 
-    This is not atomic: a crash may leave the file incomplete.
+    This is not atomic, so a crash may leave the file incomplete.
     """
-    with _creating(path, mode) as file:
-        file.write(_encoded(content))
+    with _create_and_sync(path, mode) as file:
+        file.write(_to_bytes(content))
     sync_folder(path.parent)
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in `folder` durable. Windows cannot open a folder."""
+    """Flush a folder's entries to disk with fsync. This does nothing on Windows, which cannot open a folder."""
     if not hasattr(os, "O_DIRECTORY"):
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -86,23 +96,24 @@ def sync_folder(folder: Path) -> None:
 
 
 @contextmanager
-def _creating(path: Path, mode: int) -> Iterator[BinaryIO]:
-    file = open(path, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115  # closed below
-    with _removed_on_failure(path), file:
+def _create_and_sync(path: Path, mode: int) -> Iterator[BinaryIO]:
+    """Create and yield a new file, and fsync it when the `with` block ends. Remove the file if anything fails."""
+    file = open(path, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115  # see `with` below
+    with _remove_on_failure(path), file:
         yield file
         file.flush()
         os.fsync(file.fileno())
 
 
 @contextmanager
-def _removed_on_failure(path: Path) -> Iterator[None]:
+def _remove_on_failure(path: Path) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        with suppress(OSError):  # the first error is the one to report
+        with suppress(OSError):  # a failed removal must not hide the original error
             path.unlink()
         raise
 
 
-def _encoded(content: bytes | str) -> bytes:
+def _to_bytes(content: bytes | str) -> bytes:
     return content.encode() if isinstance(content, str) else content

@@ -1,9 +1,9 @@
-"""Tells whether files have changed, for the parts that take new files while they run.
+"""Detects changes to files, for the components that reload their files while they run.
 
-A file has changed when it was written, touched, replaced or removed, or when a link on its path leads elsewhere, as in
-a Kubernetes ConfigMap. Its content counts too, because two writes may get the same timestamp.
+A file counts as changed if it was written, touched, replaced or removed, or if a symlink on its path has a new target,
+as in a Kubernetes ConfigMap. The content is compared too, because two writes may get the same timestamp.
 
-Must not know: how often to look, and what to do about a change.
+Must not know: how often to poll, and what to do about a change.
 """
 
 import hashlib
@@ -13,17 +13,20 @@ from contextlib import suppress
 from pathlib import Path
 
 COMPARED_BYTES_MAX = 1 << 20
-"""The content of a larger file is not compared."""
+"""The size limit for hashing a file's content. For a larger file, only the metadata is compared."""
 
 FilesVersion = tuple[object, ...]
 
 
 def version_of(files: Iterable[Path]) -> FilesVersion:
-    """A value that differs after any change. Take it before reading the files, so that none is missed. Blocks."""
-    return tuple(map(_version, files))
+    """Return a fingerprint of the files, which differs after any of them has changed. This blocks.
+
+    Call it before reading the files, so that a change during the read is not missed.
+    """
+    return tuple(map(_fingerprint_file, files))
 
 
-def _version(file: Path) -> object:
+def _fingerprint_file(file: Path) -> object:
     status = None
     digest = None
     with suppress(OSError):

@@ -1,8 +1,9 @@
-"""What happens at a fork: our own steps, in the order of `ForkStep`, and none of gRPC's. An import changes nothing.
+"""Runs GarbageTruck's fork hooks in the order of `ForkStep`, and disables gRPC's. Importing it has no side effects.
 
-gRPC's fork handlers restart its threads in a child, where they crash on the parent's calls even if the child never
-uses gRPC. But other libraries rely on them, and gRPC reads the setting only once for the whole process: on its import,
-or in older versions with its first channel. So the client turns them off just before it first needs gRPC.
+gRPC's fork handlers restart its threads in the child process, where they crash on the parent's calls even if the child
+never uses gRPC. However, other libraries rely on those handlers. gRPC also reads the setting only once per process: on
+import, or in older versions when the first channel is created. The client therefore disables the handlers as late as
+possible, just before it first needs gRPC.
 """
 
 import os
@@ -20,16 +21,16 @@ POLLER_STACK_BYTES = 1 << 20
 
 
 class ForkStep(Enum):
-    """Before a fork the steps run in this order, and after it in the reverse order."""
+    """The steps that GarbageTruck takes around a fork: in this order before the fork, and in reverse after it."""
 
     SHARED_CLIENT = auto()
-    """The process's own client closes if it is idle. No thread can connect it again until the fork is over."""
+    """Close the process-wide client if it is idle, and keep other threads from reconnecting it during the fork."""
     CONNECTIONS = auto()
-    """If all are closed by now, gRPC's threads are waited for. Otherwise the child refuses to use gRPC."""
+    """Wait for gRPC's threads to exit if all connections are closed. Otherwise, make the child refuse to use gRPC."""
     LOCKS = auto()
-    """A child inherits the locks of the blocks that are open now, and no later ones."""
+    """Let the child inherit only the file locks that are held at the time of the fork, and no later ones."""
     SIGTERM = auto()
-    """The child of a synchronous worker gets the default action back."""
+    """Restore the default SIGTERM action in the child of a synchronous worker."""
 
 
 Hook = Callable[[], object] | None
@@ -37,30 +38,36 @@ _HOOKS: dict[ForkStep, dict[str, Hook]] = {}
 
 
 def at_fork(step: ForkStep, *, before: Hook = None, in_parent: Hook = None, in_child: Hook = None) -> None:
-    """Set what a step does before a fork, and after it. Call it at first use, never on import."""
+    """Register the callbacks that one step runs before a fork, and afterwards in the parent and in the child.
+
+    Call this when the feature is first used, never at import time.
+    """
     _HOOKS[step] = {"before": before, "after_in_parent": in_parent, "after_in_child": in_child}
-    _register()
+    _register_with_os()
 
 
 @cache
-def _register() -> None:
+def _register_with_os() -> None:
     if hasattr(os, "register_at_fork"):
         moments = ("before", "after_in_parent", "after_in_child")
         os.register_at_fork(**{moment: partial(_run_steps, moment) for moment in moments})
 
 
 def _run_steps(moment: str) -> None:
-    with ExitStack() as stack:  # it calls the last one first, and goes on after an exception such as Ctrl-C
-        for step in reversed(ForkStep) if moment == "before" else ForkStep:
+    # ExitStack runs its callbacks in reverse order, and runs them all even after an exception such as Ctrl-C.
+    steps = reversed(ForkStep) if moment == "before" else ForkStep
+    with ExitStack() as stack:
+        for step in steps:
             if step in _HOOKS and (hook := _HOOKS[step][moment]):
                 stack.callback(hook)
 
 
 @cache
 def turn_fork_handlers_off() -> bool:
-    """Return whether this turned them off. It is too late once gRPC is imported, and a user's value is kept.
+    """Disable gRPC's fork handlers, and return True if that was possible.
 
-    `os.environ` stays as it is, so the command of `lease exec` inherits nothing.
+    Nothing is changed if gRPC is already imported, or if the user has set the environment variable. `os.environ` is not
+    modified, so the command that `lease exec` runs does not inherit the setting.
     """
     if SETTING in os.environ or "grpc" in sys.modules:
         return False
@@ -69,42 +76,45 @@ def turn_fork_handlers_off() -> bool:
 
 
 def fork_handlers_are_off() -> bool:
-    """Ask only after the client has connected."""
+    """Return True if gRPC's fork handlers are disabled. Call this only after the client has connected."""
     return turn_fork_handlers_off() or os.environ.get(SETTING, "").lower() in {"0", "false", "no"}
 
 
 @contextmanager
 def small_stack_for_poller() -> Iterator[None]:
-    """Wrap the making of channels in this. The first one starts the thread that polls for `grpc.aio`.
+    """Give new threads a small stack while gRPC channels are created, if gRPC's fork handlers are enabled.
 
-    Where the handlers are on, they fail the parent's calls in the child, and write to that thread's stack to wake it.
-    By then the C library has given the stack to one of their new threads, unless it is too small for those.
+    The first channel starts the polling thread of `grpc.aio`. In a forked child, the fork handlers fail the parent's
+    calls, and write to that thread's stack to wake it. By then, the C library has reused the stack for one of gRPC's
+    new threads, unless the stack is too small for them.
     """
-    usual = None if fork_handlers_are_off() else threading.stack_size(POLLER_STACK_BYTES)
+    previous_size = None if fork_handlers_are_off() else threading.stack_size(POLLER_STACK_BYTES)
     try:
         yield
     finally:
-        if usual is not None:
-            threading.stack_size(usual)
+        if previous_size is not None:
+            threading.stack_size(previous_size)
 
 
 @cache
-def _loaded_grpc() -> object:
+def _import_grpc() -> object:
+    """Import and return the `grpc` module, with its fork handlers disabled if that is still possible."""
     turned_off = turn_fork_handlers_off()
     module = import_module("grpc")
     if turned_off and SETTING not in os.environ:
-        module.insecure_channel("localhost:0").close()  # it connects nowhere, but gRPC has read the setting now
-        os.unsetenv(SETTING)  # programs that the application starts keep their handlers
+        # Creating a channel makes gRPC read the setting. The channel never connects.
+        module.insecure_channel("localhost:0").close()
+        os.unsetenv(SETTING)  # programs that the application starts must not inherit the setting
     return module
 
 
 class _LateGrpc:
-    """Stands for the module `grpc` in the client."""
+    """A proxy for the `grpc` module, which imports the module on the first attribute access."""
 
     def __getattr__(self, name: str) -> object:
         if name.startswith("_"):  # tools such as doctest and mock inspect every global of a module
             raise AttributeError(name)
-        return getattr(_loaded_grpc(), name)
+        return getattr(_import_grpc(), name)
 
 
 if TYPE_CHECKING:

@@ -1,4 +1,7 @@
-"""How the command line and the console word the history. Times are rounded so that it claims no more than it covers."""
+"""Formats the history of past cleanups, for both the command line and the web console.
+
+Times are rounded conservatively, so that the text never claims more coverage than the history has.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -7,13 +10,13 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
 
 MAY_HAVE_REMOVED = ("deleted", "unreported")
-"""The outcomes for which a missing size is unknown, and not zero."""
+"""The cleanup outcomes that may have removed data. For these, a missing size means "unknown" instead of zero."""
 LIMITED_BY_GRANT = "Resources that your grant does not cover were left out."
 
 
 @dataclass
 class Sums:
-    """The sizes of the listed rows."""
+    """The total sizes of the cleanups in a history listing."""
 
     deleted_bytes: int = 0
     trashed_bytes: int = 0
@@ -21,23 +24,27 @@ class Sums:
 
     def add(self, outcome: str, removed_bytes: int | None, *, is_trashed: bool) -> None:
         if removed_bytes is None:
-            self.unknown_sizes += outcome in MAY_HAVE_REMOVED
+            if outcome in MAY_HAVE_REMOVED:
+                self.unknown_sizes += 1
         elif is_trashed:
             self.trashed_bytes += removed_bytes
         else:
             self.deleted_bytes += removed_bytes
 
     def lines(self) -> Iterator[str]:
+        """Yield a line that summarizes the totals, or nothing if all of them are zero."""
         parts = {
             f"{format_bytes(self.deleted_bytes)} freed": self.deleted_bytes,
             f"{format_bytes(self.trashed_bytes)} moved to a trash, which only a purge frees": self.trashed_bytes,
             f"{counted(self.unknown_sizes, 'cleanup')} of unknown size": self.unknown_sizes,
         }
         if any(parts.values()):
-            yield f"In these rows: {'; '.join(text for text, count in parts.items() if count)}."
+            summary = "; ".join(text for text, count in parts.items() if count)
+            yield f"In these rows: {summary}."
 
 
 def size_words(outcome: str, removed_bytes: int | None, *, is_trashed: bool = False) -> str:
+    """Format the amount of data that one cleanup removed, for a row of the history."""
     if removed_bytes is None:
         return "unknown" if outcome in MAY_HAVE_REMOVED else ""
     return format_bytes(removed_bytes) + (" to the trash" if is_trashed else "")
@@ -47,18 +54,25 @@ def cause_words(cause: str, actor: str | None) -> str:
     return f"{cause} by {actor}" if actor else cause
 
 
-def reach_words(since_ms: int, until_ms: int, written: Callable[[int], str]) -> str:
-    """`written` writes milliseconds since 1970, and drops the fraction of a second."""
-    since = written(since_ms + 1_000)
-    until = written(until_ms - 1)
+def reach_words(since_ms: int, until_ms: int, format_time: Callable[[int], str]) -> str:
+    """Return a sentence that states the time range which the history covers.
+
+    `format_time` formats a Unix time in milliseconds, and must truncate it to whole seconds.
+    """
+    since = format_time(since_ms + 1_000)
+    until = format_time(until_ms - 1)
     return f"The history reaches from {since} to {until}. It says nothing of other times."
 
 
-def gap_words(since_ms: int, until_ms: int, reason: str, written: Callable[[int], str]) -> str:
-    """The end of a sentence whose subject is the history."""
-    return f"may lack cleanups from {written(since_ms)} to {written(until_ms + 999)}: {reason}"
+def gap_words(since_ms: int, until_ms: int, reason: str, format_time: Callable[[int], str]) -> str:
+    """Describe a time range in which the history may be incomplete.
+
+    The text starts with "may lack", so the caller must put a subject in front of it.
+    """
+    return f"may lack cleanups from {format_time(since_ms)} to {format_time(until_ms + 999)}: {reason}"
 
 
 def target_hints(target: str) -> Iterator[str]:
+    """Yield a search tip if the user searched for a partial path, which cannot match the cleanup of a parent folder."""
     if target and not target.startswith("/") and ":" not in target:
         yield "To learn whether a folder above it was deleted, search for the whole path."

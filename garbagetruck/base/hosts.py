@@ -1,7 +1,8 @@
-"""The id of a host, as leases and workers name it for a handler with `per_host`.
+"""Creates and reads host ids, with which leases and workers identify a host for a handler that has `per_host` set.
 
-A host's name may be given to a new machine with an empty disk, whose worker would find every file "already gone". So
-the id is random, and is stored in the root folder that it stands for. The functions block.
+A host name is not enough. It may be reassigned to a new machine with an empty disk, whose worker would report every
+file as "already gone". A host id is therefore random, and is stored in the root folder that it identifies. The
+functions block.
 """
 
 import hashlib
@@ -18,20 +19,21 @@ from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, blaming, deco
 
 HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
-"""A label, which is made of the name that the machine had when the id was drawn, and 64 random bits."""
+"""The format of a host id: a label derived from the machine's name when the id was generated, and 64 random bits."""
 LABEL_CHARACTERS_MAX = 40
 CHECKSUM_CHARACTERS = 8
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 UTS_NAMESPACE = "/proc/self/ns/uts"
 NAMELESS = re.compile(r"(|\(none\)|localhost[46]?|ip6-localhost)(\..*)?", re.IGNORECASE)
+"""Matches host names that do not identify a machine, such as `localhost`."""
 
 
 class HostError(ValueError):
-    """A folder gives no host id. The message names the folder and the remedy."""
+    """The host id of a folder cannot be read or stored. The message names the folder and the remedy."""
 
 
 def host_id(root: str | os.PathLike[str]) -> str:
-    """Read the id that a worker has stored in its root. Raises `HostError`."""
+    """Return the host id that a worker has stored in its root folder. Raise `HostError` if there is no valid id."""
     path = Path(root, HOST_FILE)
     try:
         with blaming(path), open(path, "rb", opener=open_mark) as file:
@@ -49,9 +51,9 @@ def host_id(root: str | os.PathLike[str]) -> str:
 
 
 def ensure_host_id(root: str | os.PathLike[str], label: str = "") -> str:
-    """Read the id of a root, and draw one first if it has none. For workers. Raises `HostError`.
+    """Return the host id of a worker's root folder, generating and storing one if it has none. May raise `HostError`.
 
-    A new id begins with `label`, or else with this machine's name.
+    A new id starts with `label`, or by default with this machine's name.
     """
     if not os.path.lexists(Path(root, HOST_FILE)):
         label = label or label_of_hostname(socket.gethostname())
@@ -65,61 +67,79 @@ def ensure_host_id(root: str | os.PathLike[str], label: str = "") -> str:
 
 
 def label_of(host: str) -> str:
-    """The part of a host id before its random bits."""
+    """Return the human-readable label of a host id, which is the id without its random suffix."""
     return host.rpartition("-")[0]
 
 
 def label_of_hostname(name: str) -> str:
-    """The label that a worker gives itself. It ends at the first dot, and may be truncated, so it is not unique."""
-    return _spell(name.partition(".")[0])[:LABEL_CHARACTERS_MAX]
+    """Derive the default label of a worker's host id from a host name.
+
+    The label ends at the name's first dot and may be truncated, so it is not unique.
+    """
+    return _sanitize_label(name.partition(".")[0])[:LABEL_CHARACTERS_MAX]
 
 
 def label_of_node(name: str) -> str:
-    """A label that stands for exactly this name.
+    """Derive a host id label that uniquely identifies a Kubernetes node's name.
 
-    If the name has dots, or is so long that it could be the truncated form of another, the label ends in its checksum.
+    A checksum of the name is appended if the name contains characters such as dots, or is long enough to be mistaken
+    for a truncated name.
     """
-    spelled = _spell(name)
-    if spelled == name and len(name) < LABEL_CHARACTERS_MAX:
+    sanitized = _sanitize_label(name)
+    if sanitized == name and len(name) < LABEL_CHARACTERS_MAX:
         return name
     checksum = hashlib.sha256(os.fsencode(name)).hexdigest()[:CHECKSUM_CHARACTERS]
-    return f"{spelled[: LABEL_CHARACTERS_MAX - CHECKSUM_CHARACTERS - 1]}-{checksum}"
+    prefix_length = LABEL_CHARACTERS_MAX - CHECKSUM_CHARACTERS - 1
+    return f"{sanitized[:prefix_length]}-{checksum}"
 
 
-def _spell(name: str) -> str:
-    """The name in the characters that a host id may have."""
+def _sanitize_label(name: str) -> str:
+    """Convert a name to the characters that a host id allows: lower-case letters, digits and hyphens."""
     return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-") or "host"
 
 
 def store_mark(path: Path, text: str, *, replace: bool = False) -> None:
-    """Store a line that every user can read. It gets its name only when it is complete. Raises `OSError`."""
-    whole = path.with_name(f"{path.name}-{secrets.token_hex(8)}")
+    """Atomically create a world-readable marker file that contains one line of text. May raise `OSError`.
+
+    An existing file is kept, unless `replace` is set.
+    """
+    temporary = path.with_name(f"{path.name}-{secrets.token_hex(8)}")
     try:
-        with open(whole, "xb", opener=open_plain) as file:
+        with open(temporary, "xb", opener=open_plain) as file:
             if hasattr(os, "fchmod"):
                 os.fchmod(file.fileno(), 0o644)
             file.write(f"{text}\n".encode())
             file.flush()
             os.fsync(file)
-        with suppress(FileExistsError):  # another worker was faster
-            whole.replace(path) if replace else os.link(whole, path, follow_symlinks=False)
+        with suppress(FileExistsError):  # another worker has created the file first
+            if replace:
+                temporary.replace(path)
+            else:
+                os.link(temporary, path, follow_symlinks=False)
     finally:
-        whole.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     sync_folder(path.parent)
 
 
 def holder_host() -> str:
-    """This host in the names of holders. The brakes must tell apart machines that are all called `localhost`."""
+    """Return the name of this host for use in holder names.
+
+    A generic name such as `localhost` is extended with the boot id and the UTS namespace. The cluster needs to
+    distinguish such machines when it decides whether to pause deletions because many holders have gone silent.
+    """
     name = socket.gethostname()
     if NAMELESS.fullmatch(name):
-        with suppress(OSError):  # only Linux has these
+        with suppress(OSError):  # these files exist only on Linux
             name = f"{name or 'localhost'}.{Path(BOOT_ID).read_text(encoding='ascii').strip()}"
             name = f"{name}.{Path(UTS_NAMESPACE).stat().st_ino}"
     return name
 
 
 def machine_of(root: str | os.PathLike[str]) -> str:
-    """Text that tells a root from a copy with the same id, on this machine or another. Raises `OSError`."""
+    """Return a fingerprint of a root folder, made of the machine's boot id and the folder's device and inode.
+
+    It distinguishes the folder from a copy that has the same host id, on this machine or another. May raise `OSError`.
+    """
     folder = Path(root).stat()
     try:
         boot = Path(BOOT_ID).read_text(encoding="ascii").strip()

@@ -1,10 +1,13 @@
-"""The lock of an open block, by which the kernel tells a handler that a thing is in use (I18).
+"""File locks through which the kernel shows the `file` handler that a client is still using a path (I18).
 
-FORMAT. A lock is a shared lock on one byte of the root's id file: a hash of the path, and a random slot. So it takes no
-room and no right beyond reading, and no two blocks share one. It belongs to the open file, and so outlives `exec`, and
-a parent that has forked.
+A client holds such a lock while a *block* is open. A block is a `with` statement that leases the path.
 
-It can only delay a cleanup. Where it cannot be taken or seen, the lease decides alone. All of this blocks.
+FORMAT. The lock is a shared lock on one byte of the root folder's id file. The byte's offset consists of a hash of the
+path and a random slot number. The lock therefore needs no disk space and only read permission, and no two blocks use
+the same byte. It is an open file description (OFD) lock, so it survives `exec`, and the exit of a parent that has
+forked.
+
+A lock can only delay a cleanup. Where it cannot be taken or seen, the lease alone decides. All functions here block.
 """
 
 import errno
@@ -22,30 +25,42 @@ from garbagetruck.base.mounts import of_device, views
 from garbagetruck.base.platforms import F_OFD_GETLK, F_OFD_SETLK, IS_LINUX, fcntl
 
 SLOTS = 1 << 22
-"""With 40 bits of the hash, an offset has 62 bits."""
+"""The number of lock bytes reserved for each path.
+
+Together with a 40-bit hash of the path, a file offset has 62 bits.
+"""
 OWN_DESCRIPTORS_MAX = 16
-"""Further blocks share the latest of their root. A child that `os.system` starts can then inherit later locks."""
+"""The maximum number of `with` blocks that get a separate file descriptor for their lock.
+
+Any further blocks share the newest descriptor of their root folder. A child that `os.system` starts can then inherit
+locks that are taken later.
+"""
 UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
-"""How a kernel says that it has no open file description (OFD) locks, which is the kind that blocks take."""
+"""The error numbers with which a kernel reports that it does not support open file description (OFD) locks."""
 _FLOCK = struct.Struct("hhqqi4x")
 
 
 @lru_cache(maxsize=64)
 def is_local(folder: str, device: int) -> bool:
-    """Whether locks count there. NFS hides them under delegations, drops them in a cut, or keeps a dead host's.
+    """Return True if the folder is on a local Linux file system, where file locks are reliable.
 
-    The answer is remembered for as long as the folder has that device.
+    They are not reliable on NFS, which hides locks under delegations, drops them in a network partition, and keeps
+    those of a dead host. The result is cached by folder and device.
     """
     if not IS_LINUX:
         return False
     if found := views(Path(folder).resolve()):
         _, mount = found[0]
         return mount.is_local
-    return any(each.is_local for each in of_device(device))  # this kernel does not tell the mount of a path
+    # This kernel does not report which mount a path belongs to, so the device's mounts are checked instead.
+    return any(each.is_local for each in of_device(device))
 
 
 def lacks_locks(folder: str) -> bool:
-    """Whether locks would count in this folder, but the kernel does not support them. Tries one on the folder."""
+    """Return True if the folder is on a local file system, but the kernel does not support OFD locks there.
+
+    This is tested by taking a lock on the folder.
+    """
     try:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     except OSError:
@@ -53,7 +68,7 @@ def lacks_locks(folder: str) -> bool:
     try:
         if is_local(folder, os.fstat(descriptor).st_dev):
             for command in (F_OFD_GETLK, F_OFD_SETLK):
-                _control(descriptor, command, fcntl.F_RDLCK, path="", slot=0, length=1)
+                _run_lock_command(descriptor, command, fcntl.F_RDLCK, path="", slot=0, length=1)
     except OSError as error:
         return error.errno in UNSUPPORTED
     finally:
@@ -62,48 +77,62 @@ def lacks_locks(folder: str) -> bool:
 
 
 def is_locked(id_file: int, path: str) -> bool:
-    """Whether any process has a lock for this path, which is relative to the root of that open id file."""
+    """Return True if any process holds the in-use lock for `path`.
+
+    `id_file` is a descriptor of a root folder's id file, and `path` is relative to that root.
+    """
     with suppress(OSError):
-        return _control(id_file, F_OFD_GETLK, fcntl.F_WRLCK, path, 0, SLOTS) != fcntl.F_UNLCK
+        return _run_lock_command(id_file, F_OFD_GETLK, fcntl.F_WRLCK, path, 0, SLOTS) != fcntl.F_UNLCK
     return False
 
 
-def _control(id_file: int, command: int, kind: int, path: str, slot: int, length: int) -> int:
-    start = int.from_bytes(hashlib.blake2b(os.fsencode(path), digest_size=5).digest()) * SLOTS + slot
-    return int(_FLOCK.unpack(fcntl.fcntl(id_file, command, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0)))[0])
+def _run_lock_command(id_file: int, command: int, kind: int, path: str, slot: int, length: int) -> int:
+    """Run an `fcntl` lock command on the bytes that belong to `path`, and return the lock type in the reply."""
+    path_hash = int.from_bytes(hashlib.blake2b(os.fsencode(path), digest_size=5).digest())
+    start = path_hash * SLOTS + slot
+    request = _FLOCK.pack(kind, os.SEEK_SET, start, length, 0)
+    reply = _FLOCK.unpack(fcntl.fcntl(id_file, command, request))
+    return int(reply[0])
 
 
 class _IdFile:
-    """A descriptor, which is closed with the last block that uses it."""
+    """An open descriptor of a root folder's id file.
+
+    It is closed when the last lock that uses it drops its reference.
+    """
 
     def __init__(self, name: str) -> None:
-        _watch_forks()
+        _register_fork_hooks()
         self.descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
         self.pid = os.getpid()
         os.set_inheritable(self.descriptor, True)
+        # A random file position lets `_close_if_still_ours` recognize this descriptor later.
         mark = os.lseek(self.descriptor, 1 + int.from_bytes(os.urandom(3)), os.SEEK_SET)
-        weakref.finalize(self, _close, self.descriptor, mark).atexit = False
+        weakref.finalize(self, _close_if_still_ours, self.descriptor, mark).atexit = False
 
 
-def _close(descriptor: int, mark: int) -> None:
-    """A daemon may have closed it, and used its number again. Another file is not at the position `mark`."""
+def _close_if_still_ours(descriptor: int, mark: int) -> None:
+    """Close the descriptor, but only if its file position is still `mark`.
+
+    A program that daemonizes may have closed the descriptor, and reused its number for another file.
+    """
     with suppress(OSError):
         if os.lseek(descriptor, 0, os.SEEK_CUR) == mark:
             os.close(descriptor)
 
 
 _FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
-"""The latest of each root, unless a fork has followed."""
+"""The most recently opened id file of each root folder, by path and inode. It is cleared at every fork."""
 _OPEN: weakref.WeakSet[_IdFile] = weakref.WeakSet()
 
 
 @cache
-def _watch_forks() -> None:
+def _register_fork_hooks() -> None:
     at_fork(ForkStep.LOCKS, before=_FILES.clear, in_parent=_FILES.clear, in_child=_FILES.clear)
 
 
 class Lock:
-    """The lock of one block on some paths of a root. Nothing raises."""
+    """An advisory file lock that marks some paths in a root folder as in use. No method raises an exception."""
 
     def __init__(self, id_file: str, paths: Iterable[str]) -> None:
         self._name = id_file
@@ -112,14 +141,18 @@ class Lock:
         self._key = (id_file, 0)
         self._file: _IdFile | None = None
         self.refusal = ""
-        """Why the kernel has refused the lock, if it has."""
+        """The reason why the kernel refused the lock. Empty if it did not."""
 
     @property
     def descriptor(self) -> int | None:
-        """The descriptor through which a child inherits the lock. It is closed with this object. None: no lock."""
+        """The file descriptor through which a child process can inherit the lock, or None if there is no lock.
+
+        The descriptor stays open as long as this object uses it.
+        """
         return None if self._file is None else self._file.descriptor
 
     def take(self) -> None:
+        """Acquire the lock if the folder is on a local file system. If the kernel refuses, set `refusal`."""
         with suppress(OSError):
             status = os.stat(self._name)  # noqa: PTH116
             if is_local(os.path.dirname(self._name), status.st_dev):  # noqa: PTH120
@@ -128,18 +161,25 @@ class Lock:
                 self._file = _FILES[self._key] = shared or _IdFile(self._name)
                 _OPEN.add(self._file)
                 try:
-                    self._set(self._file, fcntl.F_RDLCK)
+                    self._set_lock_type(self._file, fcntl.F_RDLCK)
                 except OSError as error:
                     self.refusal = "the kernel has no OFD locks" if error.errno in UNSUPPORTED else str(error)
 
     def release(self, *, is_exit: bool = False) -> None:
-        """A parent that exits after a fork leaves the lock to its child. A child leaves it to its parent."""
+        """Release the lock, unless another process still needs it.
+
+        A forked child never releases its parent's lock. A parent that exits (`is_exit`) after a fork leaves the lock to
+        its child.
+        """
         file = self._file
         self._file = None
-        if file and file.pid == os.getpid() and not (is_exit and _FILES.get(self._key) is not file):
-            with suppress(OSError):
-                self._set(file, fcntl.F_UNLCK)
+        if not file or file.pid != os.getpid():
+            return
+        if is_exit and _FILES.get(self._key) is not file:
+            return  # a child may have been forked since the lock was taken
+        with suppress(OSError):
+            self._set_lock_type(file, fcntl.F_UNLCK)
 
-    def _set(self, file: _IdFile, kind: int) -> None:
+    def _set_lock_type(self, file: _IdFile, kind: int) -> None:
         for path in self._paths:
-            _control(file.descriptor, F_OFD_SETLK, kind, path, self._slot, 1)
+            _run_lock_command(file.descriptor, F_OFD_SETLK, kind, path, self._slot, 1)

@@ -1,39 +1,56 @@
-"""The kinds of leases. The machine records a lease's kind, and every rule reads that record."""
+"""Defines the kinds of leases: heartbeat, timer and ticket.
+
+The state machine records each lease's kind, and all rules use the recorded kind instead of inferring it.
+"""
 
 from enum import StrEnum
 
 TICKET_HOLDER = "garbagetruck/ticket"
-"""FORMAT. It has the tickets of all programs, and no client may use its name."""
+"""The reserved holder name that owns the ticket leases of all programs. No client may use it.
+
+FORMAT: this name is stored, and must not change.
+"""
 HEARTBEAT_TTL_MS_MAX = 3_600_000
-"""A program renews a short lease. A longer one stays a timer after a renewal: a person has extended it."""
+"""The longest TTL with which a renewed timer lease becomes a heartbeat lease.
+
+A short lease that is renewed is assumed to belong to a running program. A longer one is assumed to have been extended
+by a person, and stays a timer.
+"""
 
 
 class LeaseKind(StrEnum):
-    """FORMAT: the state stores these words, and the API shows them."""
+    """How a lease is expected to be renewed or to end.
+
+    FORMAT: these values are stored in the replicated state and shown by the API, and must not change.
+    """
 
     HEARTBEAT = "heartbeat"
-    """A running program renews it, or its session."""
+    """A lease that a running program renews regularly, either directly or through its session."""
     TIMER = "timer"
-    """It is meant to run out."""
+    """A lease that is meant to expire without being renewed."""
     TICKET = "ticket"
-    """It passes a thing to another program. Nobody renews it, and nobody relies on it without a lease of their own."""
+    """A lease that protects a file or object while it is handed over to another program.
+
+    It is never renewed, and a program that uses the file takes a separate lease.
+    """
 
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# These aliases are for speed: in Python 3.11, looking up an enum member costs as much as a function call.
 HEARTBEAT = LeaseKind.HEARTBEAT
 TIMER = LeaseKind.TIMER
 TICKET = LeaseKind.TICKET
 
 
 def after_renewal(ttl_ms: int) -> LeaseKind:
-    """What a renewal makes of a lease that began as a timer."""
+    """Return the kind that a timer lease has after it is renewed with this TTL."""
     return HEARTBEAT if ttl_ms <= HEARTBEAT_TTL_MS_MAX else TIMER
 
 
 def of_older_lease(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: bool = False) -> LeaseKind:
-    """Migrate a lease that has no recorded kind, because it comes from an older feature level or node.
+    """Infer the kind of a lease that has none recorded, because it comes from an older feature level or node.
 
-    Nothing else may infer a kind. `is_promised`: it has a session, or its holder said that it would renew it.
+    No other code may infer a kind. `is_promised` is True if the lease has a session, or its holder declared that it
+    would renew the lease.
     """
     if holder == TICKET_HOLDER:
         return TICKET

@@ -1,25 +1,31 @@
-"""Says what to do if the cluster's feature level is too low for a call. Nodes and clients both refuse such calls."""
+"""Provides the advice for calls that need a higher feature level than the cluster has.
+
+The feature level is the set of features that every node supports. Both nodes and clients reject such calls.
+"""
 
 from collections.abc import Iterable
 from typing import Protocol
 
 LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once"
-"""The remedy for a low feature level, for a message whose writer does not know the members."""
+"""The generic advice for a feature level that is too low, for callers that have no list of the cluster's members."""
 
 
 class Versioned(Protocol):
-    """A member of the cluster, as the machine or the API describes it."""
+    """A cluster member with an id and a software version, from either the state machine or the API."""
 
     @property
     def id(self) -> str: ...
 
     @property
     def version(self) -> str:
-        """Empty until the node has started for the first time."""
+        """The node's software version. Empty until the node has started for the first time."""
 
 
 def remedy_for_low_level(voters: Iterable[Versioned]) -> str:
-    """Return the end of the error's sentence. A founder that has never started counts as the oldest version."""
+    """Return the advice that ends an error message about a feature level that is too low.
+
+    A founding node that has never started counts as running the oldest version, so the advice names such nodes.
+    """
     unstarted = [each.id for each in voters if not each.version]
     if unstarted:
         return f"the cluster is new, and waits for the first start of {', '.join(unstarted)}"

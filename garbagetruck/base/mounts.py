@@ -1,4 +1,4 @@
-"""Reads the kernel's table of mounts. The functions block. Where there is no such table, no mount is known."""
+"""Reads the Linux kernel's mount table. The functions block. On systems without that table, they find no mounts."""
 
 import os
 import re
@@ -10,17 +10,19 @@ from typing import NamedTuple
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 
 MOUNTS = "/proc/self/mountinfo"
-"""Needed because `os.path.ismount` does not detect a bind mount within one disk."""
+"""The path of the kernel's mount table. It is needed because `os.path.ismount` misses bind mounts within one disk."""
 LOCAL_KINDS = frozenset({"devtmpfs", "overlay", "proc", "ramfs", "rootfs", "sysfs", "tmpfs", "zfs"})
-"""File systems without a device that are no view of a folder elsewhere."""
+"""The file system types that count as local although they have no block device."""
 _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 class Mount(NamedTuple):
+    """One entry of the kernel's mount table."""
+
     id: str
     device: str
     folder: str
-    """The folder of the file system that is mounted. "/": all of it."""
+    """The folder within the file system that is mounted, as in a bind mount. It is "/" if the whole file system is."""
     point: str
     kind: str
     source: str
@@ -32,16 +34,21 @@ class Mount(NamedTuple):
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing lies above it. A part of a disk, a network share and a FUSE view hide what does."""
+        """True if this mount exposes a whole local file system, so that it has no hidden parent folders.
+
+        A bind mount of a subfolder, a network share and a FUSE mount may all have parent folders that are not visible
+        here.
+        """
         return self.folder == "/" and self.is_local
 
 
 def table() -> list[Mount]:
-    return [_mount(point, fields) for point, fields in rows(MOUNTS, 4) if "-" in fields]
+    """Return all mounts that this process can see."""
+    return [_parse_mount(point, fields) for point, fields in rows(MOUNTS, 4) if "-" in fields]
 
 
 def of_device(device: int) -> list[Mount]:
-    """The mounts of the file system that has this `st_dev`."""
+    """Return the mounts of the file system that has this `st_dev`."""
     if not IS_LINUX:
         return []
     number = f"{os.major(device)}:{os.minor(device)}"
@@ -49,7 +56,10 @@ def of_device(device: int) -> list[Mount]:
 
 
 def rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
-    """Each folder that a table of mounts names, with the fields of its line."""
+    """Parse a file in the style of a mount table, and yield (folder, fields) for each line.
+
+    `column` is the index of the field that holds the folder. Nothing is yielded if the file cannot be read.
+    """
     try:
         lines = Path(table).read_text(encoding="utf-8", errors="surrogateescape").split("\n")
     except OSError:
@@ -57,30 +67,38 @@ def rows(table: str, column: int) -> Iterator[tuple[str, list[str]]]:
     for line in lines:
         fields = re.findall(r"[^ \t]+", line)
         if len(fields) > column and not fields[0].startswith("#"):
-            yield _unescaped(fields[column]).rstrip("/") or "/", fields
+            folder = _decode_octal_escapes(fields[column]).rstrip("/") or "/"
+            yield folder, fields
 
 
-def _unescaped(field: str) -> str:
+def _decode_octal_escapes(field: str) -> str:
     return _ESCAPED.sub(lambda escaped: chr(int(escaped[1], 8)), field)
 
 
 def mount_id(path: Path) -> str:
-    """The id of the mount that has this path, or its nearest folder that can be reached. A link is not followed."""
-    for each in (path, *path.parents) if IS_LINUX else ():
+    """Return the id of the mount that contains this path, or "" if it is unknown.
+
+    If the path cannot be opened, its nearest accessible parent is used. A final symlink is not followed.
+    """
+    if not IS_LINUX:
+        return ""
+    for each in (path, *path.parents):
         with suppress(OSError):
             descriptor = os.open(each, O_PATH | os.O_NOFOLLOW)
             try:
-                told = Path(f"/proc/self/fdinfo/{descriptor}").read_text(encoding="ascii")
+                fdinfo = Path(f"/proc/self/fdinfo/{descriptor}").read_text(encoding="ascii")
             finally:
                 os.close(descriptor)
-            return next(iter(re.findall(r"mnt_id:\s*(\d+)", told)), "")
+            found = re.search(r"mnt_id:\s*(\d+)", fdinfo)
+            return found[1] if found else ""
     return ""
 
 
 def views(path: Path) -> list[tuple[Path, Mount]]:
-    """The paths at which this process sees the same thing as at a real path, each with its mount.
+    """Return the paths, each with its mount, at which this process can reach the same file as at the resolved `path`.
 
-    The path itself is first. The others are in mounts that show more of the file system, and the widest is last.
+    The first entry is `path` itself. The others are in mounts that expose a parent folder of the same file system, with
+    the widest mount last. The list is empty if the path's mount is unknown.
     """
     mounts = table()
     own_id = mount_id(path)
@@ -99,10 +117,11 @@ def views(path: Path) -> list[tuple[Path, Mount]]:
 
 
 def mounts_at(path: str) -> dict[str, Mount]:
-    """The mounts whose mount point is this real path, by their ids."""
+    """Return the mounts whose mount point is this resolved path, by mount id."""
     return {each.id: each for each in table() if each.point == path}
 
 
-def _mount(point: str, fields: list[str]) -> Mount:
-    kind, source = fields[fields.index("-") + 1 :][:2]
-    return Mount(fields[0], fields[2], _unescaped(fields[3]), point, kind, _unescaped(source))
+def _parse_mount(point: str, fields: list[str]) -> Mount:
+    separator = fields.index("-")  # a variable number of optional fields ends with "-"
+    kind, source = fields[separator + 1 : separator + 3]
+    return Mount(fields[0], fields[2], _decode_octal_escapes(fields[3]), point, kind, _decode_octal_escapes(source))

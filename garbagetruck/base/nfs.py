@@ -1,6 +1,7 @@
-"""Gets past the caches of an NFS client, which may show a folder as it was a minute ago. All of this blocks.
+"""Bypasses the caches of the NFS client, which may show a folder as it was up to a minute ago. The functions block.
 
-Linux has no call for that, so these functions make calls that change nothing, but that a client may not answer itself.
+Linux has no system call for that. These functions therefore make calls that change nothing, but that the NFS client
+must send to the server.
 """
 
 import os
@@ -18,7 +19,7 @@ LINKS_MAX = 40
 
 @cache
 def share_kind(device: int) -> str:
-    """The kind of a file system that shows another one, such as `nfs4`, `cifs` or `fuse`. Empty for a local one."""
+    """Return the type of a network or FUSE file system, such as `nfs4` or `cifs`, or "" for a local one."""
     return next((each.kind for each in mounts.of_device(device) if not each.is_local), "")
 
 
@@ -27,41 +28,51 @@ def is_nfs(device: int) -> bool:
 
 
 def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
-    """Ask the server what a cached name stands for now, and for its size and times.
+    """Make the NFS client fetch a name's current directory entry, size and timestamps from the server.
 
-    Like a rename, it locks the folder on this machine until the server answers. So do not poll with it.
+    Like a rename, this locks the folder on this machine until the server responds, so do not use it for polling.
     """
-    with suppress(OSError):  # it always fails, but first the kernel has to know for sure whether the name is taken
+    # The link always fails, but only after the kernel has checked with the server whether the name exists.
+    with suppress(OSError):
         os.link("/proc", name, dst_dir_fd=folder)
 
 
 def is_exported(real: str) -> bool:
-    """Whether this machine is the NFS server of a folder, as far as this process can see."""
+    """Return True if the folder is in this machine's table of NFS exports, or lies under an entry of it."""
     return any(Path(real).is_relative_to(point) for point, _ in mounts.rows(EXPORTS, 0))
 
 
 def steps_of(path: Path, at: Path) -> Iterator[Path]:
-    """Each name that the kernel looks up for a path, also behind links, joined to its real folder. It may be `..`."""
-    left = [*reversed(path.parts)]
+    """Yield each path component that the kernel looks up to resolve `path` from the folder `at`, following symlinks.
+
+    Each component, which may be `..`, is joined to the resolved folder that contains it.
+    """
+    remaining = [*reversed(path.parts)]
     links = 0
-    while left and links < LINKS_MAX:
-        yield (step := at / left.pop())
-        if os.path.islink(step):  # noqa: PTH114 - never raises
-            left += reversed(step.readlink().parts)
+    while remaining and links < LINKS_MAX:
+        step = at / remaining.pop()
+        yield step
+        if os.path.islink(step):  # noqa: PTH114 - unlike `Path.is_symlink`, this never raises
+            remaining += reversed(step.readlink().parts)
             links += 1
         else:
             at = at.parent if step.name == ".." else step
 
 
 def refresh_path(path: str | Path, *, is_polling: bool = False) -> None:
-    """Ask the server about each name on the way of an absolute path, also behind links and if it was cached as missing.
+    """Refresh the NFS client's cache for every component of an absolute path, following symlinks.
 
-    `is_polling` only asks whether each folder has changed, which misses a second change within one tick of its clock.
+    This includes names that were cached as missing.
+
+    With `is_polling`, only each folder's modification time is checked. That is cheaper, but misses a second change
+    within one tick of the server's clock.
     """
+    if not IS_LINUX:
+        return
     with suppress(OSError):
-        for step in steps_of(Path(path), Path("/")) if IS_LINUX else ():
+        for step in steps_of(Path(path), Path("/")):
             if is_nfs(step.parent.stat().st_dev):
-                with suppress(PermissionError):  # the kernel asks before it refuses
+                with suppress(PermissionError):  # even a denied open makes the kernel contact the server
                     os.close(os.open(step.parent, os.O_RDONLY | os.O_DIRECTORY))
                 if not is_polling:
                     refresh_name(os.path.normpath(step))

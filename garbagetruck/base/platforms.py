@@ -1,9 +1,10 @@
-"""What differs between operating systems, and between builds of Python.
+"""Constants and imports that differ between operating systems, and between builds of Python.
 
-Real nodes run only on Linux. macOS and Windows still import a node's modules, because the test cluster needs them.
+Production nodes run only on Linux. macOS and Windows still import a node's modules, because the test cluster needs
+them.
 
-A Python that was built against an old C library lacks the names of some constants, although the kernel that it runs on
-knows them. The numbers are part of Linux's stable interface, so they are written out here. Use them only on Linux.
+A Python that was built against an old C library lacks some constants, even if the running kernel supports them. Their
+values are part of Linux's stable interface, so they are hard-coded here. Use them only on Linux.
 """
 
 import os
@@ -24,4 +25,4 @@ CLOCK_BOOTTIME = 7
 F_OFD_GETLK = 36
 F_OFD_SETLK = 37
 O_PATH: int = getattr(os, "O_PATH", 0o10_000_000)
-"""Python's own value comes first, because Alpha, PA-RISC and SPARC have other numbers for this one."""
+"""Linux's `O_PATH` flag. Python's value is preferred, because the number differs on Alpha, PA-RISC and SPARC."""

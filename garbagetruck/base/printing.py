@@ -1,4 +1,7 @@
-"""Prints times, sizes and others' text, which must not show a secret, begin a line, move the cursor or reverse text."""
+"""Formats times and sizes, and makes untrusted text safe to print.
+
+Printed text must not reveal a secret, start a new line, move the cursor, or reverse the text direction.
+"""
 
 import re
 import time
@@ -12,7 +15,7 @@ _TICKET = re.compile(rf"({TICKET_PREFIX}[\w-]{{4}})[\w-]{{20,}}", re.ASCII)
 
 
 def printable(text: str) -> str:
-    """Replace unprintable characters with Python's escape sequences. A second call changes nothing."""
+    """Replace unprintable characters with Python's escape sequences. This is idempotent."""
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
@@ -25,12 +28,16 @@ def without_secrets(text: str, secrets: Iterable[str]) -> str:
 
 
 def without_tickets(text: str) -> str:
-    """Leave only the beginning of each ticket, which is a part of its checksum."""
+    """Redact each ticket (a secret handover token) in the text, keeping only its prefix and a part of its checksum."""
     return _TICKET.sub(rf"\1{HIDDEN}", text)
 
 
 def shortened(text: str, characters_max: int) -> str:
-    """Cut a message that is too long. A command in backticks goes whole, because a part of it could do other things."""
+    """Truncate a message to `characters_max` characters.
+
+    If that would cut a command in backticks, the whole command is dropped, because a partial command could do something
+    else.
+    """
     if len(text) <= characters_max:
         return text
     start = text[:characters_max]
@@ -39,11 +46,13 @@ def shortened(text: str, characters_max: int) -> str:
 
 
 def format_moment(wall_ms: int) -> str:
-    """Milliseconds since 1970 as `2026-12-24T18:00:00Z`."""
+    """Format a Unix time in milliseconds as UTC, such as `2026-12-24T18:00:00Z`."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1_000))
 
 
 def format_bytes(size: float) -> str:
-    """A size as `512 B` or `1.5 GiB`."""
-    power = min(max(int(size).bit_length() - 1, 0) // 10, len(SIZE_UNITS) - 1)
-    return f"{size / 1_024**power:.{1 if power else 0}f} {SIZE_UNITS[power]}"
+    """Format a number of bytes with a binary unit, such as `512 B` or `1.5 GiB`."""
+    highest_bit = max(int(size).bit_length() - 1, 0)
+    power = min(highest_bit // 10, len(SIZE_UNITS) - 1)
+    decimals = 1 if power else 0
+    return f"{size / 1_024**power:.{decimals}f} {SIZE_UNITS[power]}"

@@ -1,7 +1,7 @@
-"""Keeps ordinary users from steering a process of root with links and planted files.
+"""Protects a process that runs as root against symlink attacks and planted files from ordinary users.
 
-Other processes can do only what their own user may, so they are spared most checks. The functions block, and raise
-`OSError`.
+A process that does not run as root has only its user's permissions, so most checks are skipped for it. The functions
+block, and may raise `OSError`.
 """
 
 import errno
@@ -16,6 +16,7 @@ from pathlib import Path
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 
 RECALL_S = 0.25
+"""How long to wait for the local NFS server to recall a file's delegation before opening the file again."""
 _NO_LINK_NO_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
@@ -24,24 +25,31 @@ def is_root() -> bool:
 
 
 def real_path(path: str | os.PathLike[str], *, strictly: bool = False) -> str:
-    """Resolve an existing path. Root follows no link that a user could replace, and `strictly` no such folder."""
+    """Resolve the symlinks in an existing path.
+
+    When running as root, raise `OSError` for a symlink that another user could replace. With `strictly`, also raise it
+    for such a folder.
+    """
     if not is_root():
         return os.path.realpath(path)
-    Path(path).stat()  # refuses a circle of links
+    Path(path).stat()  # this raises an error for a symlink loop
     at = Path("/")
-    left = list(reversed(Path(path).absolute().parts))
-    is_fixed = True
-    while left:
-        here = Path(os.path.normpath(at / left.pop()))
+    remaining = list(reversed(Path(path).absolute().parts))
+    is_controlled_by_root = True
+    while remaining:
+        here = Path(os.path.normpath(at / remaining.pop()))
         above = here.parent.lstat()
         found = here.lstat()
-        is_spared = not above.st_mode & 0o022 or (bool(above.st_mode & stat.S_ISVTX) and found.st_uid == 0)
-        is_fixed &= above.st_uid == 0 and is_spared
+        is_parent_writable_by_others = above.st_mode & 0o022
+        is_protected_by_sticky_bit = above.st_mode & stat.S_ISVTX and found.st_uid == 0
+        if above.st_uid != 0 or (is_parent_writable_by_others and not is_protected_by_sticky_bit):
+            is_controlled_by_root = False
         is_link = stat.S_ISLNK(found.st_mode)
-        if not is_fixed and (is_link or strictly):
-            raise OSError(errno.EPERM, f"{here} is a {'link' if is_link else 'folder'} that another user could replace")
+        if not is_controlled_by_root and (is_link or strictly):
+            kind = "link" if is_link else "folder"
+            raise OSError(errno.EPERM, f"{here} is a {kind} that another user could replace")
         if is_link:
-            left += reversed(here.readlink().parts)
+            remaining += reversed(here.readlink().parts)
         else:
             at = here
     return str(at)
@@ -49,13 +57,18 @@ def real_path(path: str | os.PathLike[str], *, strictly: bool = False) -> str:
 
 @contextmanager
 def pinned(real: str | Path) -> Iterator[Path]:
-    """Yield a path for a folder whose `real` path had no links. For root, no new link can redirect it."""
+    """Yield a path to the folder `real`, which must be a resolved path without symlinks.
+
+    When running as root, the folder is held open and the yielded path refers to that descriptor, so that a symlink
+    which is created later cannot redirect it.
+    """
     if not is_root():
         yield Path(real)
         return
     descriptor = os.open(real, O_PATH | os.O_DIRECTORY)
     try:
-        if (held := Path(f"/proc/self/fd/{descriptor}")).readlink() != Path(real):
+        held = Path(f"/proc/self/fd/{descriptor}")
+        if held.readlink() != Path(real):
             raise OSError(errno.ELOOP, f"{real} leads through a link now")
         yield held
     finally:
@@ -63,15 +76,18 @@ def pinned(real: str | Path) -> Iterator[Path]:
 
 
 def open_plain(path: str | Path, flags: int, owners: Collection[int] = (), *, dir_fd: int | None = None) -> int:
-    """Open a regular file, and no link or pipe. With `owners`, it must belong to one of them, and have one name."""
-    opening = partial(os.open, path, flags | _NO_LINK_NO_WAIT, 0o600, dir_fd=dir_fd)
+    """Open a regular file and return its descriptor. Raise `OSError` for a symlink, a pipe or another special file.
+
+    If `owners` is given, the file must belong to one of those user ids, and must have no other hard link.
+    """
+    open_file = partial(os.open, path, flags | _NO_LINK_NO_WAIT, 0o600, dir_fd=dir_fd)
     try:
-        descriptor = opening()
-    except BlockingIOError:  # this machine's NFS server has lent the file to a client, and now asks for it back
+        descriptor = open_file()
+    except BlockingIOError:  # this machine's NFS server has delegated the file to a client, and is now recalling it
         time.sleep(RECALL_S)
-        descriptor = opening()
+        descriptor = open_file()
     try:
-        _check_plain(descriptor, owners)
+        _check_regular_file(descriptor, owners)
     except BaseException:
         os.close(descriptor)
         raise
@@ -79,15 +95,18 @@ def open_plain(path: str | Path, flags: int, owners: Collection[int] = (), *, di
 
 
 def open_mark(path: str | Path, flags: int, owners: Collection[int] = ()) -> int:
-    """As `open_plain`, but only root refuses a link. Kubernetes gives programs their files through links."""
+    """Open a marker file like `open_plain`, but follow symlinks unless running as root.
+
+    Symlinks must work for other users, because Kubernetes mounts files into a pod through them.
+    """
     return open_plain(path if is_root() else os.path.realpath(path), flags, owners)
 
 
-def _check_plain(descriptor: int, owners: Collection[int]) -> None:
+def _check_regular_file(descriptor: int, owners: Collection[int]) -> None:
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode):
         raise OSError(errno.EINVAL, "it is not a regular file")
-    # A hard link that was removed after it was opened leaves one name, too.
+    # If a hard link is removed after it was opened, the link count is 1 again, so a deleted path is rejected too.
     if owners and (found.st_nlink > 1 or Path(f"/proc/self/fd/{descriptor}").readlink().match("* (deleted)")):
         raise OSError(errno.EPERM, "it has a second name, which may lie outside the root")
     if owners and found.st_uid not in owners:

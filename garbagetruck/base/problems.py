@@ -1,8 +1,11 @@
-"""The base of the errors that say what is wrong, and what to do about it."""
+"""The base class for errors that state both a problem and its remedy."""
 
 
 class ProblemError(Exception):
-    """The message is `prefix`, `problem` and `remedy`. A caller that words its own takes the last two."""
+    """An error whose message has the form "<prefix><problem>; <remedy>".
+
+    A caller that builds a different message can use the `problem` and `remedy` attributes.
+    """
 
     def __init__(self, problem: str, remedy: str, *, prefix: str = "") -> None:
         super().__init__(f"{prefix}{problem}; {remedy}")

@@ -1,31 +1,42 @@
-"""Counts how many voters may fail. A node does that for its status, and the command line for an older node's."""
+"""Computes how many Raft voters can fail without the cluster losing its quorum.
+
+A node uses this for its status. The command line uses it for older nodes, whose status lacks the result.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 LAG_ENTRIES_MAX = 1_000
+"""The number of log entries by which a node may trail the leader and still count as caught up."""
 LAG_MS_MAX = 15_000
-"""A node has caught up if it is within both bounds. The second exceeds the longest `clock.tick`."""
+"""How far a node's cluster time may trail the leader's while the node still counts as caught up.
+
+This is longer than the largest allowed `clock.tick` setting.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """The voters, and how many of them may fail now."""
+    """The number of Raft voters, and how many of them can fail now without a loss of quorum."""
 
     voters: int
     voters_ready: int
-    """Those that answer, follow the leader and have caught up."""
+    """The number of voters that respond, are in the leader's term, and have caught up with it."""
     failures_tolerated: int
     safe_to_stop: bool
-    """Any one node may be stopped now. If not, `unsafe_because` says why."""
+    """True if any single node can be stopped now. If not, `unsafe_because` gives the reason."""
     unsafe_because: str
 
 
 def quorum_of(roles: Mapping[str, str], serving: Mapping[str, Any], leader_id: str) -> Quorum:
-    """`roles`: of every member, by its id. `serving`: the status of each node that answers and knows the leader."""
+    """Compute how many voters can fail, and whether it is safe to stop a node now.
+
+    `roles` maps every member's id to its role. `serving` has the status of each node that responds and has a known
+    leader.
+    """
     voters = {name for name, role in roles.items() if role == "voter"}
-    leaving = {name for name, role in roles.items() if role == "leaving"}  # it may still vote
+    leaving = {name for name, role in roles.items() if role == "leaving"}  # a leaving node may still vote
     leader = serving.get(leader_id)
     if leader is None:
         return Quorum(len(voters), 0, 0, safe_to_stop=False, unsafe_because="no leader is ready")
@@ -36,12 +47,24 @@ def quorum_of(roles: Mapping[str, str], serving: Mapping[str, Any], leader_id: s
         and leader.commit_index - node.applied_index <= LAG_ENTRIES_MAX
         and leader.clock_ms - node.clock_ms <= LAG_MS_MAX
     }
-    tolerated = max(0, min(len(ready & each) - (len(each) // 2 + 1) for each in (voters, voters | leaving)))
+    # While a node is leaving, the cluster needs a majority both with and without that node.
+    spare = min(_count_spare_voters(voters, ready), _count_spare_voters(voters | leaving, ready))
+    tolerated = max(0, spare)
+    changing = sorted(roles.keys() - voters)
+    missing = sorted(voters - ready)
     because = ""
-    if changing := sorted(roles.keys() - voters):
-        because = f"{changing[0]} is {'leaving' if leaving else 'joining'}; wait until that is done"
-    elif not tolerated and (missing := sorted(voters - ready)):
-        because = f"wait until {', '.join(missing)} {'is' if len(missing) == 1 else 'are'} up and caught up"
+    if changing:
+        change = "leaving" if leaving else "joining"
+        because = f"{changing[0]} is {change}; wait until that is done"
+    elif not tolerated and missing:
+        verb = "is" if len(missing) == 1 else "are"
+        because = f"wait until {', '.join(missing)} {verb} up and caught up"
     elif not tolerated:
         because = "the cluster would stop too; it takes three voters to survive a failure"
-    return Quorum(len(voters), len(voters & ready), tolerated, not because, because)
+    return Quorum(len(voters), len(voters & ready), tolerated, safe_to_stop=not because, unsafe_because=because)
+
+
+def _count_spare_voters(voters: set[str], ready: set[str]) -> int:
+    """Return how many more voters are ready than a majority needs. The result is negative if there are too few."""
+    majority = len(voters) // 2 + 1
+    return len(ready & voters) - majority

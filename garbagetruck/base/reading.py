@@ -1,12 +1,12 @@
-"""Reads the text files that people write: configuration, grants, tokens, secrets, certificates.
+"""Reads the text files that people provide: configuration, grants, tokens, secrets and certificates.
 
 Invariants:
 
-- UTF-8, UTF-16 and UTF-32 are read alike, with or without a byte order mark.
-- Time and memory are bounded by the limits below, which the manual states. Only a pipe's writer can delay.
+- UTF-8, UTF-16 and UTF-32 are all accepted, with or without a byte order mark.
+- Time and memory are bounded by the limits below, which the manual states. Only a pipe's writer can cause a delay.
 - No error quotes the content, which may be a secret.
 
-Every function blocks. Every command imports this module, so it imports its parsers on first use.
+Every function blocks. Every command imports this module, so the parsers are imported only on first use.
 """
 
 import json
@@ -24,15 +24,15 @@ from garbagetruck.base.problems import ProblemError
 TOML_BYTES_MAX = 1 << 20
 SECRET_BYTES_MAX = 64 << 10
 PEM_BYTES_MAX = 16 << 20
-"""Also for a kubeconfig, which holds certificates."""
+"""The size limit for a PEM file. It also applies to a kubeconfig, which can embed certificates."""
 VALUES_MAX = 100_000
 DEPTH_MAX = 32
-"""Tables and lists inside each other."""
+"""The maximum nesting depth of tables and lists in a parsed file."""
 KEY_PARTS_MAX = 16
-"""The parts of a dotted key. `tomllib` needs time and memory for the square of their number."""
+"""The maximum number of parts in a dotted TOML key. The time and memory that `tomllib` needs are quadratic in it."""
 NUMBER_BITS_MAX = 1_024
 WRITER_WAIT_MS = 500
-"""How long a named pipe may be without a writer."""
+"""How long to wait for a program to write to a named pipe before reporting an error."""
 
 FilePath = str | os.PathLike[str]
 
@@ -43,15 +43,21 @@ _STRING_OR_COMMENT = (
     r'|"(?:[^\\"\n]+|\\.)*"?'
     r"|'[^'\n]*'?|#[^\n]*"
 )
-"""Each closing quote is optional, so that no match is tried twice."""
+"""Matches a TOML string or comment.
+
+The closing quotes are optional, so that an unterminated string cannot make the search backtrack and start again.
+"""
 _LONG_KEY = rf"(?:\.[ \t]*[\w-]+[ \t]*){{{KEY_PARTS_MAX}}}"
 
-_piped: dict[tuple[str, int], bytes] = {}
-"""The last content of each pipe, by path and inode. Many files are read more than once, and a pipe is then empty."""
+_pipe_contents: dict[tuple[str, int], bytes] = {}
+"""A cache of the last content read from each pipe, by path and inode.
+
+Many files are read more than once, and a pipe would be empty on the second read.
+"""
 
 
 class TextError(ProblemError, ValueError):
-    """The content cannot be used. `problem` continues a sentence that begins with the file's name."""
+    """A file's content is invalid. `problem` is worded to follow the file's name, as in "is not TOML"."""
 
 
 class FileError(ProblemError, OSError):
@@ -60,7 +66,7 @@ class FileError(ProblemError, OSError):
     def __init__(self, path: FilePath, problem: str, remedy: str) -> None:
         super().__init__(problem, remedy, prefix=f"{os.fspath(path)} ")
         self.what = f"{os.fspath(path)} {problem}"
-        """The message without the remedy."""
+        """The file's path and the problem, without the remedy."""
 
     @property
     def is_missing(self) -> bool:
@@ -68,12 +74,15 @@ class FileError(ProblemError, OSError):
 
     @property
     def is_of_content(self) -> bool:
-        """Whether the system could open and read it."""
+        """True if the file could be read, and the problem is in its content."""
         return self.__cause__ is None
 
 
 def read_bytes(path: FilePath, bytes_max: int) -> bytes:
-    """The whole content of a file, pipe or device. Raises `FileError`, as do the other `read_` functions."""
+    """Return the whole content of a file, pipe or device.
+
+    Raise `FileError` if it is unreadable or exceeds `bytes_max`.
+    """
     with blaming(path):
         found = Path(path).stat()
         if stat.S_ISFIFO(found.st_mode):
@@ -91,12 +100,15 @@ def read_text(path: FilePath, bytes_max: int) -> str:
 
 
 def read_secret(path: FilePath) -> str:
-    """A password or key, without the line's end. Spaces belong to it."""
+    """Read a password or key from a file. Trailing newlines are removed, but spaces are kept as part of the secret."""
     return read_text(path, SECRET_BYTES_MAX).rstrip("\r\n")
 
 
 def read_first_line(path: FilePath) -> str:
-    """A token: the first line that is not empty, without outer spaces. Callers check its characters."""
+    """Return the first non-empty line of a token file, without surrounding whitespace.
+
+    Invalid bytes are replaced instead of rejected, so the caller must validate the characters.
+    """
     text = decode(read_bytes(path, SECRET_BYTES_MAX), "replace")
     return re.split(r"[\r\n]", text.strip(), maxsplit=1)[0].strip()
 
@@ -107,26 +119,30 @@ def read_toml(path: FilePath) -> dict[str, Any]:
 
 
 def read_pem(path: FilePath) -> bytes:
-    """Certificates or a key, as TLS libraries take them. Files that were joined may each have a byte order mark."""
-    return _plain_pem(read_bytes(path, PEM_BYTES_MAX))
+    """Read a PEM file, and return it as UTF-8 without byte order marks, which is what TLS libraries need."""
+    return _normalize_pem(read_bytes(path, PEM_BYTES_MAX))
 
 
 @contextmanager
 def pem_path(path: FilePath) -> Iterator[str]:
-    """Yield a path with the content that `read_pem` gives, for OpenSSL, which loads keys only from files."""
+    """Yield the path of a file that has this PEM file's content as UTF-8 without byte order marks.
+
+    OpenSSL loads keys only from files. The original path is yielded if it is already suitable, and otherwise that of a
+    temporary copy.
+    """
     content = read_bytes(path, PEM_BYTES_MAX)
-    plain = _plain_pem(content)
+    plain = _normalize_pem(content)
     if plain == content and Path(path).is_file():
         yield os.fspath(path)
         return
-    if not hasattr(os, "fork"):  # Windows has no /dev/fd either
+    if not hasattr(os, "fork"):  # this detects Windows, which has no /dev/fd
         import tempfile
 
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "pem").write_bytes(plain)
             yield str(Path(folder, "pem"))
         return
-    with _nameless_file() as copy:
+    with _create_anonymous_file() as copy:
         copy.write(plain)
         copy.seek(0)
         yield f"/dev/fd/{copy.fileno()}"
@@ -134,7 +150,7 @@ def pem_path(path: FilePath) -> Iterator[str]:
 
 @contextmanager
 def blaming(path: FilePath) -> Iterator[None]:
-    """Turn an `OSError` or a `TextError` into a `FileError` of this file."""
+    """Convert an `OSError` or `TextError` raised in the `with` block into a `FileError` that names `path`."""
     try:
         yield
     except FileError:
@@ -146,18 +162,22 @@ def blaming(path: FilePath) -> Iterator[None]:
 
 
 def check_size(content: bytes, bytes_max: int) -> None:
-    """Raises `TextError`, as do the functions below."""
+    """Raise `TextError` if the content is larger than `bytes_max`."""
     if len(content) > bytes_max:
         size = f"{bytes_max >> 20} MiB" if bytes_max >> 20 else f"{bytes_max >> 10} KiB"
         raise TextError(f"is larger than {size}", _RIGHT_FILE)
 
 
 def encoding_of(start: bytes) -> str:
-    """The codec of a text that begins with these bytes. It drops a byte order mark. PowerShell writes UTF-16."""
+    """Detect whether text that starts with these bytes is UTF-8, UTF-16 or UTF-32, and return the codec's name.
+
+    The codec removes any byte order mark. UTF-16 is supported because PowerShell writes it.
+    """
     return json.detect_encoding(start)
 
 
 def decode(content: bytes, errors: str = "strict") -> str:
+    """Decode a file's content in its detected Unicode encoding. Raise `TextError` if it is invalid."""
     encoding = encoding_of(content)
     try:
         return content.decode(encoding, errors)
@@ -167,6 +187,7 @@ def decode(content: bytes, errors: str = "strict") -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML text. Raise `TextError` if it is invalid, or exceeds this module's limits on size and nesting."""
     import tomllib
 
     if "\n" not in text:
@@ -174,46 +195,52 @@ def parse_toml(text: str) -> dict[str, Any]:
     bare = re.sub(_STRING_OR_COMMENT, "_", text)
     if re.search(_LONG_KEY, bare):
         raise TextError(f"has a key of more than {KEY_PARTS_MAX} dotted parts", _RIGHT_FILE)
-    check_bounds(values=sum(map(bare.count, ",=.[")))
+    # Counting the punctuation estimates the number of values without parsing the text.
+    check_bounds(values=sum(bare.count(sign) for sign in ",=.["))
     try:
         table = tomllib.loads(text)
     except RecursionError:
-        raise _too_deep() from None
+        raise _build_nesting_error() from None
     except tomllib.TOMLDecodeError as error:
-        raise TextError(f"is not TOML: {error}", _toml_remedy(bare, str(error))) from None
+        raise TextError(f"is not TOML: {error}", _suggest_toml_fix(bare, str(error))) from None
     except ValueError:
-        raise _too_long_a_number() from None
+        raise _build_huge_number_error() from None
     check_value(table)
     return table
 
 
 def check_value(value: object, depth: int = 0) -> None:
-    """Refuse parsed TOML or JSON that the code which walks and prints it could not handle."""
+    """Raise `TextError` if parsed TOML or JSON is nested too deeply, or contains too large an integer."""
     if isinstance(value, dict | list):
         check_bounds(depth=depth + 1)
-        for each in value.values() if isinstance(value, dict) else value:
+        children = value.values() if isinstance(value, dict) else value
+        for each in children:
             check_value(each, depth + 1)
     elif isinstance(value, int) and value.bit_length() > NUMBER_BITS_MAX:
-        raise _too_long_a_number()
+        raise _build_huge_number_error()
 
 
 def check_bounds(*, depth: int = 0, values: int = 0) -> None:
+    """Raise `TextError` if a document's nesting depth or number of values exceeds the limit."""
     if depth > DEPTH_MAX:
-        raise _too_deep()
+        raise _build_nesting_error()
     if values > VALUES_MAX:
         raise TextError(f"has more than {VALUES_MAX:,} keys and values", _RIGHT_FILE)
 
 
-def _too_deep() -> TextError:
+def _build_nesting_error() -> TextError:
     return TextError(f"is nested more than {DEPTH_MAX} levels deep", _RIGHT_FILE)
 
 
-def _too_long_a_number() -> TextError:
+def _build_huge_number_error() -> TextError:
     return TextError("has a number with hundreds of digits", "correct it, or put it in quotes")
 
 
-def _toml_remedy(bare: str, problem: str) -> str:
-    """Name the cause if it is hard to see. `bare` is the text without its strings and comments."""
+def _suggest_toml_fix(bare: str, problem: str) -> str:
+    """Return advice for a TOML syntax error, naming causes that are hard to see, such as invisible characters.
+
+    `bare` is the TOML text without its strings and comments.
+    """
     if "\N{NO-BREAK SPACE}" in bare:
         return "replace its no-break spaces by plain ones"
     if re.search("[\u2018\u2019\u201c\u201d\u201e]", bare):
@@ -225,15 +252,18 @@ def _toml_remedy(bare: str, problem: str) -> str:
     return "correct that line"
 
 
-def _plain_pem(content: bytes) -> bytes:
-    """Comments between the blocks may be in any encoding."""
+def _normalize_pem(content: bytes) -> bytes:
+    """Convert PEM content to UTF-8, and remove all byte order marks. Concatenated files may contain several.
+
+    The content is not validated, because comments between the PEM blocks may be in any encoding.
+    """
     if not encoding_of(content).startswith("utf-8"):
         content = decode(content, "replace").encode()
     return content.replace("\ufeff".encode(), b"")
 
 
-def _nameless_file() -> BinaryIO:
-    """In memory where Python can do that, since a key should not reach a disk."""
+def _create_anonymous_file() -> BinaryIO:
+    """Create an anonymous temporary file, in memory if possible, so that a private key is not written to disk."""
     with suppress(AttributeError, OSError):
         return os.fdopen(os.memfd_create("pem"), "w+b")
     import tempfile
@@ -242,16 +272,20 @@ def _nameless_file() -> BinaryIO:
 
 
 def _read_pipe(pipe: tuple[str, int], size: int) -> bytes:
-    """An ordinary `open` would wait for a writer for ever. Without a writer, a read returns nothing at once."""
+    """Read up to `size` bytes from a named pipe, or return its cached content if nothing new was written.
+
+    The pipe is opened non-blocking, because a normal `open` would wait forever for a writer. Raise `TextError` if no
+    program has written to the pipe.
+    """
     with open(pipe[0], "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         poll = select.poll()
         poll.register(file, select.POLLIN)
-        was_written = poll.poll(0 if pipe in _piped else WRITER_WAIT_MS)
+        was_written = poll.poll(0 if pipe in _pipe_contents else WRITER_WAIT_MS)
         os.set_blocking(file.fileno(), True)
         if content := file.read(size):
-            _piped[pipe] = content
-    if not was_written and pipe not in _piped:
-        _piped[pipe] = b""  # only the first read waits
-    if not was_written and not _piped[pipe]:
+            _pipe_contents[pipe] = content
+    if not was_written and pipe not in _pipe_contents:
+        _pipe_contents[pipe] = b""  # this entry keeps later reads from waiting for a writer again
+    if not was_written and not _pipe_contents[pipe]:
         raise TextError("is a pipe that no program writes to", "start its writer first, or name a file")
-    return _piped.get(pipe, b"")
+    return _pipe_contents.get(pipe, b"")

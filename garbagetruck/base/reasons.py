@@ -1,42 +1,42 @@
-"""The typed reasons of the warnings in a cluster's status. Programs read these, and people read the sentences."""
+"""Machine-readable reason codes for the warnings in a cluster's status. Each warning also has a message for people."""
 
 from dataclasses import dataclass
 from enum import StrEnum
 
 
 class WarningReason(StrEnum):
-    """Why there is a warning. The API sends these values, and a newer node may send others."""
+    """The reason code of a status warning. The API sends these values, and a newer node may send others."""
 
     NODE_UNREACHABLE = "node_unreachable"
     HANDLER_DISABLED = "handler_disabled"
-    """A handler is disabled, for none of the next four reasons."""
+    """A handler is disabled, and none of the four more specific reasons below applies."""
     ROOT_NOT_WRITABLE = "root_not_writable"
     ROOT_NOT_MARKED = "root_not_marked"
-    """The root is empty, and this node has to wait for another node's marker."""
+    """A root folder of the `file` handler is empty, and this node is waiting for another node's marker file."""
     ROOT_LOCKED = "root_locked"
-    """A stopped or dead node holds the root's lock. Every other leader would meet that, too."""
+    """A stopped or dead node holds the lock of a root folder. A different leader would be blocked by that lock too."""
     STORE_CHANGED = "store_changed"
-    """All voters see another store than the recorded one."""
+    """On all voters, a handler points at a different folder, bucket or database than the recorded one."""
     HANDLERS_NOT_TAKEN = "handlers_not_taken"
-    """The node has refused a change of its handlers, and will try it again."""
+    """The node has rejected a change to its handlers' configuration, and will try to load it again."""
     HANDLER_IN_USE = "handler_in_use"
-    """The node has refused a change of a handler, because resources need it as it is."""
+    """The node has rejected a change to a handler, because existing resources depend on its current configuration."""
     GRANTS_NOT_TAKEN = "grants_not_taken"
     TLS_NOT_TAKEN = "tls_not_taken"
     ROOT_REUSED = "root_reused"
     CANNOT_RESTART = "cannot_restart"
-    """The node runs, but with its present files it could not start again, rejoin or serve clients."""
+    """The node is running, but with its current files it could not restart, rejoin the cluster or serve clients."""
     OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
 class WarningDetail:
-    """One warning of a cluster's status, with what a program needs to act on it."""
+    """One warning in a cluster's status, with its node and its machine-readable reason code."""
 
     node_id: str
-    """The node that has the problem. Empty for the reasons "root_reused" and "other"."""
+    """The id of the node that has the problem. Empty for the reasons "root_reused" and "other"."""
     reason: str
-    """A value of `WarningReason`."""
+    """The warning's reason code, which is a value of `WarningReason`."""
     warning: str
 
 
@@ -46,7 +46,10 @@ class _TaggedText(str):
 
 
 def with_reason(text: str, reason: WarningReason | None) -> str:
-    """Tag a sentence with its reason, which then travels with it from a handler to the node's status."""
+    """Return the message as a `str` subclass that carries a reason code, or unchanged if `reason` is None.
+
+    The code is then passed along with the message, from a handler to the node's status.
+    """
     if reason is None:
         return text
     tagged = _TaggedText(text)
@@ -55,7 +58,7 @@ def with_reason(text: str, reason: WarningReason | None) -> str:
 
 
 def reason_of(problem: object) -> WarningReason | None:
-    """The reason of a tagged sentence, or of an exception that was raised with one."""
+    """Return the reason code that `with_reason` attached to a message or to an exception's message, or None."""
     if isinstance(problem, Exception) and problem.args:
         problem = problem.args[0]
     return problem.reason if isinstance(problem, _TaggedText) else None

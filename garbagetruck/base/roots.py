@@ -1,21 +1,31 @@
-"""What handlers, the API and clients agree on about temporary things, and the roots in which they are made."""
+"""Constants and types for temporary files and objects, shared by handlers, the API and clients.
+
+A *root* is a folder or bucket in which a handler may delete, and in which clients can create temporary things.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 ID_FILE = ".garbagetruck-fence-id"
-"""In a root of the nodes. Begins like the name of the lock, but not like a marker's: workers search for those."""
+"""The name of the file that holds the unique id of a root folder which the nodes clean.
+
+The name shares its prefix with the lock file, but must not look like a node's marker file, because workers search for
+those.
+"""
 CLUSTER_FILE = ".garbagetruck-fence-cluster"
-"""In a root of the nodes or of a worker: the id of the cluster that cleans there, or did so last."""
+"""The name of the file in a root folder that holds the id of the cluster which cleans there, or last did."""
 HANDLER_FILE = ".garbagetruck-handler"
-"""In the root of a `garbagetruck worker`: the name of its handler."""
+"""The name of the file in a `garbagetruck worker`'s root folder that holds the name of the worker's handler."""
 TEMPORARY_HOLDER = "temp@"
-"""FORMAT. The holder of a host's temporary things is its grant's prefix, this, and the host's name."""
+"""The fixed part of the holder name for a host's temporary files: `<grant prefix>temp@<host name>`.
+
+FORMAT: such names are stored, so this must not change.
+"""
 TICKET_PREFIX = "gtt_"
-"""Lets secret scanners find a leaked ticket."""
+"""The prefix of every ticket (a secret handover token). It lets secret scanners find a leaked ticket."""
 DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
-"""What clients put into the name of each new thing."""
+"""Matches the random part that clients put into the name of each new temporary file, folder or object."""
 BUCKET_SCHEME = "s3://"
 ANY_BUCKET = f"{BUCKET_SCHEME}*"
 """The `TemporaryRoot.location` of a handler that serves every bucket."""
@@ -23,27 +33,28 @@ ANY_BUCKET = f"{BUCKET_SCHEME}*"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TemporaryRoot:
-    """A folder or bucket in which clients find things by their path, as `temp_file` and `use` do.
+    """A folder or bucket that a handler cleans, and in which `temp_file` and `use` can identify things by their path.
 
-    A cleanup in a folder has the parameter `path`, relative to it. One in a bucket has `bucket`, and `key` or `prefix`.
+    A cleanup in a folder has the parameter `path`, which is relative to the folder. A cleanup in a bucket has `bucket`,
+    and either `key` or `prefix`.
     """
 
     location: str
-    """An absolute path, or `s3://BUCKET`."""
+    """The folder's absolute path, or `s3://BUCKET` for a bucket."""
     parameters: Mapping[str, str]
-    """The other parameters of each cleanup in it."""
+    """The fixed parameters that every cleanup in this root needs, besides its path, key or prefix."""
     name: str = ""
-    """That of its `Store`."""
+    """The name of this root among its handler's stores, as in `Store.name`."""
     prefix: str = ""
-    """In a bucket: how the keys begin that may be deleted."""
+    """For a bucket, the key prefix under which objects may be deleted."""
     real: str = ""
-    """The path with its symbolic links resolved."""
+    """The folder's path with all symlinks resolved."""
     id: str = ""
-    """The content of its `ID_FILE`, by which a client knows that it sees the same folder."""
+    """The content of the folder's `ID_FILE`, with which a client verifies that it sees the same folder as the nodes."""
     has_folders: bool = True
     is_default: bool = False
     cleaner_uid: int | None = None
-    """The user that deletes there, if that matters."""
+    """The user id under which files in this folder are deleted, or None if that does not apply, as for a bucket."""
     cleaner_gids: Sequence[int] = ()
     rival: str = ""
-    """Why a keep protects nothing there, if another cluster cleans it now."""
+    """If another cluster now cleans this folder, a message that explains why kept files are not safe here."""

@@ -1,26 +1,40 @@
-"""The limits of a target, and how a search matches targets, in the record of deletions and in the history alike."""
+"""Size limits and search helpers for targets, which are the canonical names of what cleanups delete.
+
+The search functions serve both the recent deletions in the cluster's state and the long-term history in the storage.
+"""
 
 import unicodedata
 from collections.abc import Sequence
 from urllib.parse import unquote
 
 TARGET_BYTES_MAX = 4_096
+"""The maximum length of a target. The replicated state machine enforces it, so it must not change."""
 TARGET_SEGMENTS_MAX = 128
-"""The machine refuses a target beyond these two, so they are a part of its format."""
+"""The maximum number of path segments in a target. The replicated state machine enforces it, so it must not change."""
 
 
 def searchable(target: str) -> str:
-    """One spelling of a target: people type neither percent signs nor a particular Unicode form."""
+    """Normalize a target for searching, by decoding percent escapes and converting it to Unicode NFC."""
     return unicodedata.normalize("NFC", unquote(target))
 
 
 def touches(target: str, wanted: str) -> bool:
-    """A search for a file also finds the cleanup of a folder above it. Both texts are `searchable`."""
-    return wanted in target or wanted.startswith((f"{target}/", f"{target.partition(':')[2]}/"))
+    """Return True if the target contains the search text, or is a parent folder of the path that is searched for.
+
+    Both arguments must already be normalized with `searchable`.
+    """
+    if wanted in target:
+        return True
+    path_without_scheme = target.partition(":")[2]
+    return wanted.startswith((f"{target}/", f"{path_without_scheme}/"))
 
 
 def common_prefix(texts: Sequence[str]) -> str:
-    """What all of them begin with, character by character."""
+    """Return the longest string that all the texts start with."""
     first = min(texts, default="")
     last = max(texts, default="")
-    return next((first[:at] for at, character in enumerate(first) if character != last[at]), first)
+    # A prefix that the first and the last text in sorted order share is also a prefix of every text between them.
+    for at, character in enumerate(first):
+        if character != last[at]:
+            return first[:at]
+    return first

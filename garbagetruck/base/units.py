@@ -1,4 +1,4 @@
-"""The factors between units of time, and of size."""
+"""Conversion factors for units of time and size."""
 
 NS_PER_US = 1_000
 NS_PER_MS = 1_000_000

@@ -1,17 +1,20 @@
-"""The reasons why a resource is not cleaned now. The API sends their values, and a newer node may send others."""
+"""The reasons why a resource is not being cleaned up yet.
+
+The API sends their values, and a newer node may send others.
+"""
 
 from enum import Enum, StrEnum, auto
 from typing import Self
 
 
 class EndedBy(Enum):
-    """Who or what ends a wait."""
+    """Who or what has to act before a waiting resource can be cleaned up."""
 
     HOLDER = auto()
     ROUTINE = auto()
-    """The cluster's normal work."""
+    """The wait ends by itself in the course of the cluster's normal work."""
     ATTEMPT = auto()
-    """An attempt that may still take effect."""
+    """The wait ends once an earlier cleanup attempt has taken effect, or can no longer do so."""
     RETRY = auto()
     BACKEND = auto()
     HANDLER = auto()
@@ -21,7 +24,11 @@ class EndedBy(Enum):
 
 
 class Wait(StrEnum):
-    """A reason, with what ends it, and with its words for a table. Without words, a table shows the description."""
+    """A reason why a resource is not being cleaned up yet.
+
+    Each member has its API value, `ended_by` (what ends the wait), and `words` (a short label for tables). If the label
+    is empty, a table shows the full description instead.
+    """
 
     ended_by: EndedBy
     words: str
@@ -65,20 +72,29 @@ class Wait(StrEnum):
 
 
 def ended_by(*causes: EndedBy) -> frozenset[Wait]:
+    """Return the wait reasons that are ended by any of these causes."""
     return frozenset(each for each in Wait if each.ended_by in causes)
 
 
 PASSING = frozenset({Wait.LEASE, Wait.SILENT, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
-"""These move no expected end: another reason covers them, they take no time, or the cleanup takes effect anyway."""
+"""The wait reasons that are ignored when estimating when a resource will be deleted.
+
+Either another reason already accounts for them, or they take no time, or the cleanup takes effect regardless.
+"""
 PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
-"""Nothing is meant to be deleted."""
-ROUTINE, REPEATED = ended_by(EndedBy.ROUTINE), ended_by(EndedBy.RETRY, EndedBy.BACKEND)
-"""Nobody has to hear of the first. With the second, the handler is called again."""
-LEASE_TO_KEEP, KEEP_LEASES = "lease acquire --existing --ttl 10m -o name", "lease release --own --keep-resource"
-"""In a pipe, these two commands keep things in doubt by their names."""
+"""The wait reasons which mean that the resource is never meant to be deleted."""
+ROUTINE = ended_by(EndedBy.ROUTINE)
+"""The wait reasons that are part of normal operation, and need no warning."""
+REPEATED = ended_by(EndedBy.RETRY, EndedBy.BACKEND)
+"""The wait reasons that end when the cluster calls the cleanup's handler again."""
+LEASE_TO_KEEP = "lease acquire --existing --ttl 10m -o name"
+"""The first of two piped commands that make resources permanent by name, as after a restore that lost their keeps."""
+KEEP_LEASES = "lease release --own --keep-resource"
+"""The command that releases the leases which `LEASE_TO_KEEP` prints, and makes their resources permanent."""
 CLOSE_IF_SILENT = "session close --if-silent"
 
-# What an advised command can cost a running program. The advice says so, and so does the command, even with --yes.
+# These texts warn how a suggested command can harm a running program. They are shown with the suggestion, and again by
+# the command itself, even with --yes.
 CLOSE_IF_SILENT_RISK = (
     "closing spares connected programs and locked files, but deletes the other things of a program that is only stopped"
     " or cut off"

@@ -1,7 +1,8 @@
-"""Reads commands and numbers out of the cluster's sentences, for the command line and the console.
+"""Extracts commands and numbers from the cluster's messages, for the command line and the web console.
 
-It is for text that has no fields: what a node of version 0.1 to 0.3 says, and the stored sentences, which never change.
-Add nothing here for a new message. Give that message fields instead, as docs/reference/errors.md describes.
+This is only for messages without structured fields: those from nodes of version 0.1 to 0.3, and the messages stored in
+the replicated state, which never change. Do not add anything here for a new message. Give that message fields instead,
+as docs/reference/errors.md describes.
 """
 
 import re
@@ -9,7 +10,7 @@ import re
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.plurals import counted
 
-# The patterns are compiled at their first use, because every command imports this module.
+# The patterns are not precompiled, because every command imports this module, and that would slow its start.
 COMMAND = (
     r"`(?:garbagetruck )?"
     r"((?:\w+ list|status|access who|cleanup (?:preview|resume|retry --retarget)|namespace limits|snapshot save)"
@@ -21,29 +22,34 @@ CODE_OR_DURATION = r"""(?x)(?<![^\s(])(?:
     | (?P<ms>[0-9]{1,16})[ ]ms
     | (?P<setting>[a-z_]+)_ms(?P<bound>_min|_max|)=(?P<setting_ms>[0-9]{1,16})
 )(?![^\s,;:.)])"""
-SAYS_WHEN, SAYS_HOW = "again", "garbagetruck "
-"""A message with these words says when to retry, or what to run. They only keep a remedy from being printed twice."""
+SAYS_WHEN = "again"
+"""A word which shows that an error message already states when to retry, so that this is not printed twice."""
+SAYS_HOW = "garbagetruck "
+"""A text which shows that an error message already suggests a command, so that no second suggestion is printed."""
 
 
 def read_ms(detail: str, name: str) -> int | None:
-    """The number in an event's detail such as `due_ms=17624`; None for any other text."""
+    """Return the number in an event detail such as `due_ms=17624`, or None if the detail has another form."""
     found = re.fullmatch(rf"{name}=([0-9]+)", detail)
     return None if found is None else int(found[1])
 
 
 def reword_duration(sentence: str) -> str:
-    """Write the last `1227966 ms` of a sentence as `20m27s`."""
+    """Replace the last duration in milliseconds in a message with a readable one, such as `20m27s` for `1227966 ms`."""
     found = re.fullmatch(r"(.* )([0-9]{1,16}) ms\b(.*)", sentence, re.DOTALL)
     return sentence if found is None else f"{found[1]}{format_remaining(int(found[2]))}{found[3]}"
 
 
 def reword_bounds(problem: str) -> str:
-    """Write the milliseconds of `is 5; it must be from 1000 to 60000` as durations."""
+    """Rewrite the milliseconds in a range error, such as `is 5; it must be from 1000 to 60000`, as durations."""
     return re.sub(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)", lambda found: format_duration(int(found[1])), problem)
 
 
 def reword_refusal(reason: str, message: str) -> str:
-    """Version 0.1 says `1 lease(s)`, and versions 0.1 and 0.2 count in milliseconds."""
+    """Make an error message from an older node more readable.
+
+    Version 0.1 writes `1 lease(s)`, and versions 0.1 and 0.2 write durations in milliseconds.
+    """
     if reason in {"RESOURCE_IN_USE", "RESOURCE_HAS_OTHER_HOLDERS"}:
         return re.sub(r"(?<=' has )(\d+) ((?:other )?lease)\(s\)", lambda has: counted(int(has[1]), has[2]), message)
     if reason in {"LEASE_ENDED", "SESSION_ENDED", "RESOURCE_BEING_CLEANED", "REQUEST_ID_REUSED"}:
