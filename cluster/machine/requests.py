@@ -1,8 +1,11 @@
-"""The request table: a request repeated with its `request_id` is one operation and gets the first answer (I6).
+"""Idempotent requests: a request that is retried with the same `request_id` is applied only once (I6).
 
-Entries are kept for `Bounds.request_age_ms_max`. A full table refuses all but comebacks. It never evicts early, since
-that would turn a retry into a second operation. An operation that was delayed for longer than that is refused. One that
-removes a protection is refused as soon as its caller has stopped waiting (I1).
+The request table stores the outcome of each request for `Bounds.request_age_ms_max`, and a retry gets that outcome. A
+full table refuses all new requests, except comebacks (holders that lease a resource again after an expiry). The table
+never evicts a row early, because a retry would then be applied as a second operation.
+
+An operation that was delayed for longer than `Bounds.request_age_ms_max` is refused. An operation that removes a
+protection is refused sooner, as soon as its caller has stopped waiting for the response (I1).
 """
 
 from collections.abc import Callable
@@ -37,13 +40,21 @@ _encode = msgspec.msgpack.Encoder().encode
 _outcome_decoder: msgspec.msgpack.Decoder[Outcome] = msgspec.msgpack.Decoder(Outcome)
 
 Repeatable = AcquireLease | OpenSession | Mutation
+"""The operations that can have a `request_id`."""
 
 EVICTIONS_PER_BATCH_MAX = 1_500
-"""More than a batch adds with the default configuration, so eviction keeps pace. It takes a few milliseconds."""
-OPERATOR_REQUESTS_MAX = 10_000
-"""Room past `Bounds.requests_max` for operators alone: clients that fill the table must not keep one from pausing."""
+"""The maximum number of old rows that one batch evicts from the request table.
 
-UNGUARDING = (
+With the default configuration a batch adds fewer rows than this, so eviction keeps pace. Evicting this many rows takes
+a few milliseconds.
+"""
+OPERATOR_REQUESTS_MAX = 10_000
+"""The number of rows beyond `Bounds.requests_max` that are reserved for operators' requests.
+
+An operator must be able to pause cleanups even if clients have filled the request table.
+"""
+
+PROTECTION_REMOVING_OPERATIONS = (
     DeleteNamespace,
     ResumeCleanups,
     RemoveHold,
@@ -52,63 +63,70 @@ UNGUARDING = (
     SetNamespace,
     SetFleetBrake,
 )
-"""Operations that let something be cleaned, or give it up; the last two may switch a brake off. An operator who got no
-answer may have paused, held or leased the name since.
+"""The operations that can remove a protection, and so must not be applied after a long delay.
+
+They allow a cleanup to run, or abandon it. `SetNamespace` and `SetFleetBrake` can disable a brake. An operator whose
+request timed out may since have paused cleanups, placed a hold or leased the name.
 """
-UNGUARDING_AGE_MS_MAX = 5_000
-"""How long clients wait for an answer by default."""
+PROTECTION_REMOVAL_AGE_MS_MAX = 5_000
+"""The maximum delay of an operation that removes a protection. It equals the clients' default timeout."""
 
 LEASE, SESSION, OUTCOME = "lease:", "session:", "outcome:"
-"""The prefixes of `RequestRecord.subject`."""
+"""The prefixes of `RequestRecord.subject`, which show whether it has a lease id, a session id or an encoded outcome."""
 
 
 def once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outcome]) -> Outcome:
-    """Apply an operation that has a request id, or repeat its first answer. A refusal is not remembered."""
+    """Apply an operation that has a request id, or return its first outcome if the operation is a retry.
+
+    A refusal is not stored, so a refused request is evaluated again when it is retried.
+    """
     if isinstance(operation, AcquireLease):
         caller = operation.holder or operation.session_id
         kind = LEASE
-        made = operation.lease_id
+        created_id = operation.lease_id
     elif isinstance(operation, OpenSession):
         caller = operation.holder
         kind = SESSION
-        made = operation.session_id
+        created_id = operation.session_id
     else:
         caller = operation.actor
         kind = OUTCOME
-        made = ""
+        created_id = ""
     key = (operation.namespace, caller, operation.request_id)
     payload = payload_hash(operation)
-    if not made and isinstance(operation, SettleCleanup) and state.features.all_verdicts:
+    if not created_id and isinstance(operation, SettleCleanup) and state.features.all_verdicts:
         known = state.requests.get(key)
-        if known is None or known.payload_hash != payload:  # during an upgrade, attempts may come in either form
+        # During an upgrade, the attempts of one request may be logged in either the long or the short format.
+        if known is None or known.payload_hash != payload:
             payload = payload_hash(forms.shortened(operation))
     first = recall(state, key, payload, kind)
     is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
     if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.passes_limits(state, operation):
         first = None
     if first is not None:
-        return first if isinstance(first, Refused) else _first_answer(state, operation, first)
+        return first if isinstance(first, Refused) else _repeat_first_outcome(state, operation, first)
     outcome = apply(state, operation)
     if type(outcome) is not Refused:
-        remember(state, key, payload, kind + (made or _encode(outcome).hex()))
+        remember(state, key, payload, kind + (created_id or _encode(outcome).hex()))
     return outcome
 
 
-def _first_answer(state: State, operation: Repeatable, first: RequestRecord) -> Outcome:
-    made = first.subject.partition(":")[2]
+def _repeat_first_outcome(state: State, operation: Repeatable, first: RequestRecord) -> Outcome:
+    """Return the outcome for a retried request, based on the stored record of its first attempt."""
+    stored_result = first.subject.partition(":")[2]
     match operation:
         case AcquireLease():
-            return leases.repeat_acquire(state, operation, made, first.recorded_ms)
+            return leases.repeat_acquire(state, operation, stored_result, first.recorded_ms)
         case OpenSession():
-            return leases.repeat_open(state, operation, made, first.recorded_ms)
+            return leases.repeat_open(state, operation, stored_result, first.recorded_ms)
         case _:
-            return _outcome_decoder.decode(bytes.fromhex(made))
+            return _outcome_decoder.decode(bytes.fromhex(stored_result))
 
 
 def payload_hash(operation: Repeatable) -> int:
-    """Hash the request without the fields that may differ between its attempts.
+    """Return a hash of the request that ignores the fields that may differ between its retries.
 
-    `caller` is such a field, because not every node sends it. So is `renewed`, unless it comes with another option.
+    `caller` is ignored because not every node sends it. `renewed` is ignored unless `existing` or `later` is also set.
     """
     if isinstance(operation, AcquireLease):
         renewed = operation.renewed and (operation.existing or bool(operation.later))
@@ -127,11 +145,15 @@ def payload_hash(operation: Repeatable) -> int:
 
 
 def too_old(state: State, operation: ClientOperation) -> Refused | None:
-    """Refuse an operation that was delayed for longer than answers are kept, or than its caller waited."""
+    """Return a refusal if the operation was delayed for too long, or else None.
+
+    The limit is the time for which outcomes are stored. For an operation that removes a protection, the limit is at
+    most the clients' default timeout.
+    """
     age_ms = state.clock_ms - operation.entered_ms
     age_ms_max = state.bounds.request_age_ms_max
-    if age_ms > UNGUARDING_AGE_MS_MAX and state.features.delay_checks and _unguards(operation):
-        age_ms_max = min(age_ms_max, UNGUARDING_AGE_MS_MAX)
+    if age_ms > PROTECTION_REMOVAL_AGE_MS_MAX and state.features.delay_checks and _removes_protection(operation):
+        age_ms_max = min(age_ms_max, PROTECTION_REMOVAL_AGE_MS_MAX)
     if age_ms <= age_ms_max:
         return None
     return Refused(
@@ -142,18 +164,25 @@ def too_old(state: State, operation: ClientOperation) -> Refused | None:
     )
 
 
-def _unguards(operation: ClientOperation) -> bool:
+def _removes_protection(operation: ClientOperation) -> bool:
+    """Return True if the operation can remove a protection against deletion. A retry in the short format does not
+    count.
+    """
     is_short_retry = (
         isinstance(operation, SettleCleanup) and operation.short and operation.verdict is OperatorVerdict.RETRY
     )
-    return isinstance(operation, UNGUARDING) and not is_short_retry
+    return isinstance(operation, PROTECTION_REMOVING_OPERATIONS) and not is_short_retry
 
 
 def recall(state: State, key: RequestKey, payload: int, kind: str) -> RequestRecord | Refused | None:
-    """The record of the first attempt, None when this is the first, or a refusal."""
+    """Return the stored record of the request's first attempt, or None if the request is new.
+
+    Return a refusal if the request is new and the table is full, or if its id was already used for a different request.
+    """
     record = state.requests.get(key)
     if record is None:
-        if len(state.requests) >= state.bounds.requests_max + (OPERATOR_REQUESTS_MAX if kind == OUTCOME else 0):
+        reserved_rows = OPERATOR_REQUESTS_MAX if kind == OUTCOME else 0
+        if len(state.requests) >= state.bounds.requests_max + reserved_rows:
             return Refused(
                 Reason.REQUEST_TABLE_FULL,
                 f"{state.bounds.requests_max} recent requests are being remembered; try again when some have aged out",
@@ -171,10 +200,13 @@ def recall(state: State, key: RequestKey, payload: int, kind: str) -> RequestRec
 
 
 def remember(state: State, key: RequestKey, payload: int, subject: str) -> None:
-    """`subject` begins with its kind."""
+    """Store a request's result, so that a retry can return it.
+
+    `subject` is the result, and begins with the prefix `LEASE`, `SESSION` or `OUTCOME`.
+    """
     state.requests.put(key, RequestRecord(payload, state.clock_ms, subject))
 
 
 def evict(state: State) -> None:
-    """Forget answers past their age, oldest first, a bounded number at a time."""
+    """Remove the oldest expired rows from the request table, at most `EVICTIONS_PER_BATCH_MAX` of them."""
     state.requests.evict(state.clock_ms - state.bounds.request_age_ms_max, EVICTIONS_PER_BATCH_MAX)

@@ -1,8 +1,11 @@
-"""Resources: live, orphaned, due; their holds, targets and embargoes. A target has one owner.
+"""The rules for resources until their cleanup is claimed: leasing, orphaning, grace, holds and embargoes.
 
-After a claim a generation is not adopted, because an attempt that seemed to fail may still take effect. The exception
-is a resource that every attempt has certainly left intact. The name is free again once the resource is cleaned or
-settled. The next generation has a higher token.
+Each target (the thing that a cleanup would delete) is owned by at most one resource.
+
+Once a resource's cleanup has been claimed, that generation cannot be leased again, because an attempt that appeared to
+fail may still take effect. The exception is a resource whose attempts are all known to have deleted nothing. The name
+is free again once the resource is cleaned, or an operator has ended its cleanup. The next generation then has a higher
+fencing token.
 """
 
 import heapq
@@ -58,26 +61,34 @@ from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused, Resou
 from garbagetruck.cluster.machine.state import State
 
 BEING_CLEANED_RETRY_MS_MIN = 100
-"""The shortest retry delay for a caller that waits for a cleanup to end, even an overdue one."""
+"""The minimum retry delay for a caller that waits for a cleanup to end, even if the cleanup is past its deadline."""
 HOLD_SHARES = 4
-"""A client may use one such share of a resource's holds. One share is kept for operators."""
+"""The number of equal shares into which a resource's limit on holds is divided.
+
+Each client may use one share, and one share is reserved for operators.
+"""
 
 
 def raise_limit(state: State) -> str:
-    """The remedy for one of the cluster's limits, once they can be set."""
+    """Return the advice on how to raise a cluster-wide limit, or "" if the feature level does not allow changing
+    limits.
+    """
     return "raise it with `namespace limits`" if state.features.settable_limits else ""
 
 
 def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
-    """Why this resource cannot be leased now, or None. `is_back`: it is a comeback, which no quota refuses."""
+    """Return a refusal if the resource cannot be leased now, or else None.
+
+    `is_back` is True if the holder is taking back a resource after its lease expired. Quotas do not apply in that case.
+    """
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
     if operation.generation and (resource is None or resource.generation != operation.generation):
-        return _not_there(state, operation)
-    if operation.unkeep and (refusal := keeps.may_unkeep(state, operation, _asked_cleanups(operation))):
+        return _refuse_missing_resource(state, operation)
+    if operation.unkeep and (refusal := keeps.may_unkeep(state, operation, _requested_cleanups(operation))):
         return refusal
     if resource is None:
-        return _may_create(state, operation, is_back=is_back)
+        return _check_new_resource(state, operation, is_back=is_back)
     if not resource.is_intact:
         return being_cleaned(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
@@ -87,75 +98,93 @@ def may_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refu
             state.bounds.leases_per_resource_max,
             raise_limit(state),
         )
-    return None if operation.cleanup is None else _may_name_cleanups(state, operation, resource)
+    return None if operation.cleanup is None else _check_requested_cleanups(state, operation, resource)
 
 
-def _may_name_cleanups(state: State, operation: AcquireLease, resource: Resource) -> Refused | None:
-    asked = _asked_cleanups(operation)
+def _check_requested_cleanups(state: State, operation: AcquireLease, resource: Resource) -> Refused | None:
+    """Return a refusal if an acquire's cleanups conflict with the existing resource or with another owner, or else
+    None.
+    """
+    requested = _requested_cleanups(operation)
     present = resource.cleanups
     if (kept := state.kept.get(resource.key)) is not None:
-        if operation.unkeep or any(keeps.is_kept(state, each.target) for each in asked):
+        if operation.unkeep or any(keeps.is_kept(state, each.target) for each in requested):
             owned = {each.target for each in present}
-            return _may_take_targets(state, tuple(each for each in asked if each.target not in owned))
+            return _check_targets_available(state, tuple(each for each in requested if each.target not in owned))
         return Refused(
             Reason.CLEANUP_CONFLICT,
-            f"resource {resource.name!r} became permanent: {kept.holder!r} kept it, so nobody will clean it; lease it without a "
-            "cleanup. It can have one again after its last lease and hold have ended",
+            f"resource {resource.name!r} became permanent: {kept.holder!r} kept it, so nobody will clean it; "
+            "lease it without a cleanup. It can have one again after its last lease and hold have ended",
             "cleanup",
             metadata=(("kept_by", kept.holder),),
         )
-    if asked == present or (state.features.file_spellings and [*map(_plain, asked)] == [*map(_plain, present)]):
+    if requested == present:
+        return None
+    if state.features.file_spellings and list(map(_normalize_cleanup, requested)) == list(
+        map(_normalize_cleanup, present)
+    ):
         return None
     if not present:
-        return _may_take_targets(state, asked)
-    # The parameters may be the same, while their root resolves elsewhere by now. The resource keeps its targets.
-    moved = [replace(each, target="") for each in asked] == [replace(each, target="") for each in present]
-    if moved and state.features.moved_targets:
-        return _may_take_targets(state, tuple(each for each in asked if each not in present))
-    has = ", then ".join(f"{each.handler!r} on {each.target!r}" for each in present)
-    if [each.target for each in asked] == [each.target for each in present]:
-        has += f", with the parameters {', then '.join(str(dict(each.parameters)) for each in present)}"
-    same = "one" if resource.steps is None else "list"
-    why = f"resource {resource.name!r} already has the cleanup {has}; name the same {same}, or none"
+        return _check_targets_available(state, requested)
+    # The same parameters lead to different targets if their root has moved. The resource then keeps its old targets.
+    only_targets_differ = [replace(each, target="") for each in requested] == [
+        replace(each, target="") for each in present
+    ]
+    if only_targets_differ and state.features.moved_targets:
+        return _check_targets_available(state, tuple(each for each in requested if each not in present))
+    description = ", then ".join(f"{each.handler!r} on {each.target!r}" for each in present)
+    if [each.target for each in requested] == [each.target for each in present]:
+        description += f", with the parameters {', then '.join(str(dict(each.parameters)) for each in present)}"
+    noun = "one" if resource.steps is None else "list"
+    why = f"resource {resource.name!r} already has the cleanup {description}; name the same {noun}, or none"
     return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")
 
 
-def _plain(cleanup: CleanupSpec) -> CleanupSpec:
-    """A file's `path` and `root` only spell its target, so a relative and an absolute path are one cleanup."""
-    is_spelling = cleanup.target.startswith("file:/") and dict(cleanup.parameters).keys() <= {"path", "root"}
-    return replace(cleanup, parameters=()) if is_spelling else cleanup
+def _normalize_cleanup(cleanup: CleanupSpec) -> CleanupSpec:
+    """Return a file cleanup without its `path` and `root` parameters, so that relative and absolute paths compare
+    equal.
+
+    A cleanup of another handler, or with other parameters, is returned unchanged.
+    """
+    has_only_path = cleanup.target.startswith("file:/") and dict(cleanup.parameters).keys() <= {"path", "root"}
+    return replace(cleanup, parameters=()) if has_only_path else cleanup
 
 
-def _asked_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
+def _requested_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
     return () if operation.cleanup is None else (operation.cleanup, *operation.later)
 
 
-def _may_create(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
+def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
+    """Return a refusal if this acquire must not create a new resource, or else None."""
     if operation.existing and not keeps.is_name_kept(state, operation.namespace, operation.resource):
-        return _not_there(state, operation)
-    there = state.resource_totals.get(operation.namespace, 0)
+        return _refuse_missing_resource(state, operation)
+    resource_count = state.resource_totals.get(operation.namespace, 0)
     if state.embargoes.rows:
-        if embargo := _embargo_on_name(state, operation.namespace, operation.resource):
+        if embargo := _check_name_embargo(state, operation.namespace, operation.resource):
             return embargo
-        there += state.embargoes.outliving(operation.namespace)
+        resource_count += state.embargoes.outliving(operation.namespace)
     limit = state.namespaces.rows[operation.namespace].limits.resources_max
-    if there >= limit and not is_back:
+    if resource_count >= limit and not is_back:
         return over_quota(f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`")
-    return _may_take_targets(state, _asked_cleanups(operation))
+    return _check_targets_available(state, _requested_cleanups(operation))
 
 
-def _not_there(state: State, operation: AcquireLease) -> Refused:
+def _refuse_missing_resource(state: State, operation: AcquireLease) -> Refused:
+    """Return the refusal for an acquire that requires a resource or generation that does not exist."""
     key = (operation.namespace, operation.resource)
     refusal = not_found(*key)
     if not state.features.generations:
         return refusal
     cleaned = key in state.tombstones.rows
     which = f" of generation {operation.generation}" if operation.generation else ""
-    message = f"{refusal.message}{which}{': it was cleaned' if cleaned else ''}"
-    return replace(refusal, message=message, metadata=(("state", "cleaned" if cleaned else "unknown"),))
+    message = f"{refusal.message}{which}"
+    if cleaned:
+        return replace(refusal, message=f"{message}: it was cleaned", metadata=(("state", "cleaned"),))
+    return replace(refusal, message=message, metadata=(("state", "unknown"),))
 
 
-def _may_take_targets(state: State, cleanups: tuple[CleanupSpec, ...]) -> Refused | None:
+def _check_targets_available(state: State, cleanups: tuple[CleanupSpec, ...]) -> Refused | None:
+    """Return a refusal for the first of these cleanups whose target is unavailable, or None if all are available."""
     for each in cleanups:
         if refusal := may_own(state, each.target):
             return refusal
@@ -163,7 +192,7 @@ def _may_take_targets(state: State, cleanups: tuple[CleanupSpec, ...]) -> Refuse
 
 
 def may_own(state: State, target: str) -> Refused | None:
-    """Why no resource may take this target now, or None."""
+    """Return a refusal if the target overlaps another resource's target or is under embargo, or else None."""
     generation = state.targets.owner(target)
     if generation is not None:
         owner = state.resources.of_generation(generation)
@@ -177,13 +206,17 @@ def may_own(state: State, target: str) -> Refused | None:
     overlap = state.targets.overlap(target)
     if overlap is not None:
         return _overlap_refusal(state, target, overlap)
-    return _embargo_on_target(state, target) if state.embargoes.rows else None
+    return _check_target_embargo(state, target) if state.embargoes.rows else None
 
 
 def overlapping(state: State, target: str) -> list[Resource]:
-    """The owners of this target, of one around it, or of those within it. Only the last takes a search of all rows."""
+    """Return the resource that owns this target or a folder above it, or else the resources that own targets inside it.
+
+    Finding the resources inside a target scans the whole resource table.
+    """
     overlap = state.targets.overlap(target)
-    if owner := state.targets.owner(target) or (overlap and overlap.owner):
+    owner = state.targets.owner(target) or (overlap and overlap.owner)
+    if owner:
         return [state.resources.of_generation(owner)]
     folder = f"{target}/"
     found = state.resources.mentioning(folder) if overlap else ()
@@ -208,6 +241,7 @@ def _overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
 
 
 def being_cleaned(state: State, resource: Resource) -> Refused:
+    """Return the refusal for a request on a resource whose cleanup has begun or is a dead letter."""
     if resource.state is ResourceState.DEAD_LETTER:
         return Refused(
             Reason.RESOURCE_BEING_CLEANED,
@@ -228,16 +262,16 @@ def being_cleaned(state: State, resource: Resource) -> Refused:
 
 
 def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
-    """Put a new lease on its resource: begin a generation, adopt an orphan, or join the other holders."""
+    """Add a new lease to its resource, and return the resource. The resource is created if it does not exist."""
     resource = state.resources.get((lease.namespace, lease.resource))
     if resource is None:
         grace_ms = operation.grace_ms
         if not state.features.retiming:
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
         drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
-        attached = transitions.create(state, lease, _asked_cleanups(operation), grace_ms, drawn_in)
+        attached = transitions.create(state, lease, _requested_cleanups(operation), grace_ms, drawn_in)
     else:
-        attached = _join(state, operation, witnesses.with_writer(state, resource), lease)
+        attached = _attach_to_existing(state, operation, witnesses.with_writer(state, resource), lease)
     if operation.lost_generation:
         attached = doubts.note_registered(state, attached, operation.lost_generation)
     if state.doubts.rows:
@@ -253,28 +287,36 @@ def attach(state: State, operation: AcquireLease, lease: Lease) -> Resource:
     return attached
 
 
-def _join(state: State, operation: AcquireLease, resource: Resource, lease: Lease) -> Resource:
-    """The first cleanups that a resource is given stay, unless it has been kept since."""
+def _attach_to_existing(state: State, operation: AcquireLease, resource: Resource, lease: Lease) -> Resource:
+    """Add a lease to an existing resource. If the resource is an orphan, this cancels its pending cleanup.
+
+    The request's cleanups are used only if the resource has none yet, or if it was kept and becomes temporary again.
+    """
     key = resource.key
-    asked = _asked_cleanups(operation)
-    if key in state.kept.rows and (operation.unkeep or not all(keeps.is_kept(state, each.target) for each in asked)):
-        state.kept.pop(key)  # the memory protects the targets that stay kept
+    requested = _requested_cleanups(operation)
+    if key in state.kept.rows and (
+        operation.unkeep or not all(keeps.is_kept(state, each.target) for each in requested)
+    ):
+        state.kept.pop(key)  # The table of keeps still protects any targets that stay kept.
         keeps.note_reader(state, key)
     elif resource.cleanup is not None:
-        asked = ()
+        requested = ()
     reads = state.features.lasting_erasures and (operation.existing or operation.cleanup is None)
-    joined = transitions.acquire(state, resource, lease, asked, operation, reads=reads)
+    joined = transitions.acquire(state, resource, lease, requested, operation, reads=reads)
     if resource.state is not LIVE:
         for table in state.answers, state.blocked:
             table.discard(key)
         if resource.claims:
-            state.embargoes.discard(key)  # none of its attempts can arrive late
+            state.embargoes.discard(key)  # The resource is intact, so no delayed delete request can arrive.
         state.chronicle(EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token)
     return joined
 
 
 def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) -> None:
-    """Take an ended lease off its resource. With the last lease, the resource is orphaned or removed."""
+    """Remove an ended lease from its resource. If it was the last lease, the resource is orphaned or removed.
+
+    If `keep` is True, the resource becomes permanent.
+    """
     key = (lease.namespace, lease.resource)
     resource = state.resources[key]
     if keep and resource.holds and state.features.lockouts:
@@ -282,11 +324,11 @@ def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) 
     if end.expired:
         resource = scale_ins.with_loss(state, resource, lease)
     is_last = resource.leases == (lease.id,)
-    ends = _with_end(state, resource, end)
+    ends = _merge_lease_end(state, resource, end)
     if keep:
         keeps.remember(state, resource)
     if keep and (resource.holds or not is_last):
-        _keep(state, resource, lease)
+        _mark_permanent(state, resource, lease)
     if not is_last:
         transitions.end_lease(state, resource, lease.id, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
@@ -295,19 +337,20 @@ def detach(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: bool) 
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.no_cleanup())
     else:
-        _orphan(state, resource, ends, why)
+        _make_orphan(state, resource, ends, why)
 
 
-def _with_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseEnds | None:
-    """Merge the end of one more lease into `resource.ends`."""
+def _merge_lease_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseEnds | None:
+    """Return `resource.ends`, the summary of the resource's ended leases, updated with one more ended lease."""
     before = resource.ends
-    if before is None:  # a release on somebody's behalf may be the first operation of its level
+    if before is None:
+        # A revocation is always recorded, because it may be the operation that enables `lease_ends`.
         return end if state.features.lease_ends or end.relied_until_ms else None
     return LeaseEnds(end.last_holder, before.expired or end.expired, max(before.relied_until_ms, end.relied_until_ms))
 
 
-def _keep(state: State, resource: Resource, lease: Lease) -> None:
-    """Make the resource permanent. Its other leases continue."""
+def _mark_permanent(state: State, resource: Resource, lease: Lease) -> None:
+    """Mark the resource as permanent. Its other leases remain active."""
     key = resource.key
     if key in state.kept.rows:
         return
@@ -316,14 +359,15 @@ def _keep(state: State, resource: Resource, lease: Lease) -> None:
     state.chronicle(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
 
 
-def _orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
+def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
+    """Turn a resource whose last lease has ended into an orphan, and start its grace."""
     is_recorded = state.features.causes and not resource.grace_ended and not endings.all_released(ends)
     grace_ms = resource.grace_ms
     if resource.is_scratch:
         grace_ms = state.grace_ms(replace(resource, leases=(), ends=ends))
     elif state.features.grace_at_last_lease:
         grace_ms = max(grace_ms, state.namespaces.rows[resource.namespace].cleanup.grace_ms_min)
-    due_ms = _grace_ends_ms(state.clock_ms, 0 if resource.grace_ended else grace_ms, ends)
+    due_ms = _compute_due_ms(state.clock_ms, 0 if resource.grace_ended else grace_ms, ends)
     orphan = transitions.end_last_lease(
         state,
         resource,
@@ -334,11 +378,15 @@ def _orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) 
     )
     state.emit(EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.orphaned(orphan.due_ms))
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
-        fall_due(state, orphan)  # otherwise the sweep would seem behind after every release
+        # If this were left to the sweep, the sweep would appear to have a backlog after every release.
+        fall_due(state, orphan)
 
 
 def fall_due(state: State, orphan: Resource) -> None:
-    """Make an orphan due at the end of its grace, unless its cleanups would delete something kept."""
+    """Make an orphan due when its grace ends.
+
+    If its cleanups would delete something kept, mark it as blocked instead.
+    """
     if keeps.blocks(state, orphan):
         state.blocked.put(orphan.key, Marked(*orphan.key))
         state.note_delay(orphan)
@@ -357,16 +405,17 @@ def forget(
     outcomes: Outcomes = (),
     trash: TrashTimes = (),
 ) -> None:
-    """Remove a resource without cleaning it, or all of it.
+    """Remove a resource from the state without running its remaining cleanups.
 
-    `outcomes`: those of all its cleanups, if some are kept. `trash`: likewise, if it is more than the resource has.
+    If some of its cleanups ended as kept, `outcomes` has the outcome of every cleanup. `trash` has the times until
+    which each cleanup's target stays in the trash, and defaults to `resource.trash`.
     """
     cover_late_attempts(state, resource)
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
         why = sentences.with_uncleaned(why, (each.target for each in kept or resource.cleanups_left))
-    if resource.cleanup is None:  # such resources are removed routinely
+    if resource.cleanup is None:  # This removal is routine, so it is not added to the resource's chronicle.
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
         until_ms = max(trash or resource.trash, default=0)
@@ -376,26 +425,36 @@ def forget(
 
 
 def forget_kept(state: State, resource: Resource, detail: sentences.Sentence, why: Why, holder: str = "") -> None:
-    """Remove a resource whose remaining cleanups are all kept. `holder`: one whose lease is ending with it."""
+    """Remove a resource whose remaining cleanups must not run because their targets are kept.
+
+    `holder` is the holder whose lease ends together with the resource, if there is one.
+    """
     state.endings += endings.of_rest(resource, state.clock_ms, End.KEPT, why, holder=holder)
     outcomes = outcomes_so_far(resource) + (KEPT,) * len(resource.cleanups_left)
     forget(state, resource, detail, outcomes=outcomes if state.features.step_outcomes else ())
 
 
 def note_abandoned(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
-    """Record that an operator gives up the resource's remaining cleanups. Those of a kept resource end as kept."""
+    """Record in the history that an operator has abandoned the resource's remaining cleanups.
+
+    If the resource is permanent, the cleanups are recorded as kept instead.
+    """
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
     for ending in endings.of_rest(resource, state.clock_ms, outcome, why, holder=holder):
         state.endings.append(row_batches.with_rows(state, resource, ending))
 
 
 def outcomes_so_far(resource: Resource) -> Outcomes:
-    """One outcome for each step that is done, also if it ended before the state recorded them."""
+    """Return the outcome of each finished cleanup step.
+
+    A step that finished at a feature level that did not record outcomes is `UNREPORTED`.
+    """
     done = len(resource.cleanups) - len(resource.cleanups_left)
     return (CleanupOutcome.UNREPORTED,) * (done - len(resource.outcomes)) + resource.outcomes
 
 
 def place_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged | Refused:
+    """Place a hold on a resource, or extend the existing hold that has the same id and reason."""
     others = resource.holds
     if state.features.lockouts:
         others = tuple(each for each in others if each.id not in REFUSAL_HOLDS)
@@ -405,14 +464,15 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
             )
     placed = next((hold for hold in resource.holds if hold.id == operation.hold_id), None)
     if placed is not None:
-        if placed.actor != operation.actor and operation.caller is not None:  # its owner could remove it
+        # A client must not rely on another actor's hold, because that actor could remove it.
+        if placed.actor != operation.actor and operation.caller is not None:
             return Refused(Reason.HOLD_CONFLICT, f"hold {placed.id!r} is somebody else's; choose another id", "hold_id")
         if placed.reason == operation.reason:
             return _extend_hold(state, operation, resource)
         return Refused(
             Reason.HOLD_CONFLICT, f"hold {placed.id!r} is there for another reason: {placed.reason}", "hold_id"
         )
-    if resource.state is CLAIMED and not _can_be_stopped(state, resource):
+    if resource.state is CLAIMED and not _can_hold_stop_cleanup(state, resource):
         assert resource.claim is not None, "a claimed resource has its claim"
         return Refused(
             Reason.HOLD_CONFLICT,
@@ -420,26 +480,32 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
             "resource",
             max(BEING_CLEANED_RETRY_MS_MIN, resource.claim.deadline_ms - state.clock_ms),
         )
-    if refusal := _no_room_for_hold(state, operation, others):
+    if refusal := _check_hold_quota(state, operation, others):
         return refusal
     hold = Hold(operation.hold_id, operation.reason, operation.actor, state.clock_ms)
     return _set_hold(state, operation, resource, (*resource.holds, hold))
 
 
-def _can_be_stopped(state: State, resource: Resource) -> bool:
-    """Whether a hold would stop this claimed resource before its next batch. A pending verdict would still end it."""
+def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
+    """Return True if a hold would stop the resource's running cleanup before its next batch of rows.
+
+    Return False if an operator's decision on the cleanup is pending, because that decision would end the cleanup
+    despite the hold.
+    """
     return row_batches.are_running(state, resource) and resource.key not in state.pending_verdicts
 
 
 def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:
-    """Placing a hold again can only make it last longer."""
+    """Extend an existing hold if the request would make it last longer. A hold is never shortened."""
     until_ms = dict(resource.hold_ends).get(operation.hold_id)
-    if until_ms is None or (operation.duration_ms and state.passed_ms(operation.duration_ms) <= until_ms):
+    is_long_enough = until_ms is None or (operation.duration_ms and state.passed_ms(operation.duration_ms) <= until_ms)
+    if is_long_enough:
         return ResourceChanged(resource.revision, resource.state)
     return _set_hold(state, operation, resource, resource.holds)
 
 
 def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tuple[Hold, ...]) -> ResourceChanged:
+    """Store `holds` on the resource, set the end time of the requested hold, and emit the `HOLD_PLACED` event."""
     ends = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if hold_id != operation.hold_id}
     if operation.duration_ms:
         ends[operation.hold_id] = state.passed_ms(operation.duration_ms)
@@ -449,27 +515,32 @@ def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tup
     return ResourceChanged(changed.revision, changed.state)
 
 
-def _no_room_for_hold(state: State, operation: PlaceHold, holds: tuple[Hold, ...]) -> Refused | None:
+def _check_hold_quota(state: State, operation: PlaceHold, holds: tuple[Hold, ...]) -> Refused | None:
+    """Return a refusal if another hold would exceed the resource's limit or the client's share of it, or else None."""
     most = state.bounds.holds_per_resource_max
     who = f"resource {operation.resource!r}"
     if len(holds) >= most:
         return over_quota(who, "holds_per_resource_max", most, raise_limit(state))
     share = max(1, most // HOLD_SHARES)
     own = sum(each.actor == operation.actor for each in holds)
-    if operation.caller is None or (own < share and len(holds) < most - share):
+    fits_client_share = own < share and len(holds) < most - share
+    if operation.caller is None or fits_client_share:
         return None
     rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {raise_limit(state)}"
     return over_quota(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
 
 
 def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> ResourceChanged | Refused:
+    """Remove a hold from a resource. A client that is not an operator may remove only the holds that it placed."""
     left = tuple(hold for hold in resource.holds if hold.id != operation.hold_id)
     if len(left) == len(resource.holds):
         return Refused(
             Reason.HOLD_NOT_FOUND, f"resource {resource.name!r} has no hold {operation.hold_id!r}", "hold_id"
         )
     placed = next(hold for hold in resource.holds if hold.id == operation.hold_id)
-    if (caller := operation.caller) and (placed.actor != operation.actor or placed.id in REFUSAL_HOLDS):
+    caller = operation.caller
+    needs_operator = placed.actor != operation.actor or placed.id in REFUSAL_HOLDS
+    if caller and needs_operator:
         why = f'grant "{caller.grant}" may not remove hold "{placed.id}", which it did not place; ask an operator'
         return Refused(Reason.PERMISSION_DENIED, why, "hold_id", metadata=(("grant", caller.grant),))
     changed = transitions.change_holds(state, resource, left)
@@ -479,7 +550,7 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
 
 
 def end_holds(state: State, resource: Resource) -> None:
-    """Remove the holds whose time is over. An orphan then gets its grace again, even after a failed attempt."""
+    """Remove the resource's expired holds. An orphan's grace then starts again, even after a failed cleanup attempt."""
     over = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if until_ms <= state.clock_ms}
     left = tuple(each for each in resource.holds if each.id not in over)
     changed = transitions.change_holds(state, resource, left, ended_ms=max(over.values()))
@@ -487,47 +558,61 @@ def end_holds(state: State, resource: Resource) -> None:
         state.chronicle(EventType.HOLD_REMOVED, resource, sentences.hold_ended(hold_id))
     if changed.state not in (ORPHANED, DUE) or not state.will_be_cleaned(changed):
         _forget_if_unheld(state, changed)
-    elif (due_ms := grace_ends_ms(state, changed, changed.held_until_ms)) > max(changed.due_ms, state.clock_ms):
+        return
+    due_ms = grace_ends_ms(state, changed, changed.held_until_ms)
+    if due_ms > max(changed.due_ms, state.clock_ms):
         if changed.claims:
             transitions.postpone(state, changed, due_ms, is_grace=True)
         else:
-            _retime_one(state, changed)
+            _recompute_due_time(state, changed)
 
 
 def _forget_if_unheld(state: State, resource: Resource) -> None:
-    """An orphan that will not be cleaned is tracked only for its holds."""
+    """Remove an orphan that has no holds left and will never be cleaned. Such an orphan exists only for its holds."""
     if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
         kept = state.kept.get(resource.key)
-        forget_kept(state, resource, sentences.last_hold_gone(None if kept is None else kept.holder), endings.KEPT)
+        kept_by = None if kept is None else kept.holder
+        forget_kept(state, resource, sentences.last_hold_gone(kept_by), endings.KEPT)
 
 
 def not_found(namespace: str, resource: str) -> Refused:
+    """Return the refusal for a resource that does not exist."""
     return Refused(Reason.RESOURCE_NOT_FOUND, f"no resource {resource!r} in namespace {namespace!r}", "resource")
 
 
 # -- Grace -------------------------------------------------------------------------------------------------------------
-# A shortened grace only moves the due time. The next sweep makes the orphan due, and judges the brakes first.
+# Shortening a grace only changes the orphan's due time. The next sweep then makes the orphan due, and checks the
+# brakes before the cleanup can be claimed.
 
 
-def _grace_ends_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
-    due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # as in `State.passed_ms`
-    if ends is not None and ends.relied_until_ms:  # a revoked lease protects until the clock has passed its deadline
+def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
+    """Return when a grace of `grace_ms` that begins at `since_ms` ends, allowing for the deadlines of revoked
+    leases.
+    """
+    due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.passed_ms` explains the extra millisecond.
+    # A revoked lease protects the resource until its original deadline, because its holder may still rely on it.
+    if ends is not None and ends.relied_until_ms:
         return max(due_ms, ends.relied_until_ms + 1 + grace_ms)
     return due_ms
 
 
 def grace_ends_ms(state: State, resource: Resource, since_ms: int) -> int:
-    """When the resource's grace ends, if it begins at `since_ms`."""
-    return _grace_ends_ms(since_ms, 0 if resource.grace_ended else state.grace_ms(resource), resource.ends)
+    """Return the time at which the resource's grace ends if it begins at `since_ms`."""
+    grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
+    return _compute_due_ms(since_ms, grace_ms, resource.ends)
 
 
 def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
-    """Order an erasure. It also ends the wait for a retry, but a dead letter stays one."""
+    """Apply an operator's `cleanup now`: end the resource's grace, or its wait for a retry.
+
+    A dead letter remains a dead letter.
+    """
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
         values = {"leases": str(len(resource.leases))}
         for silence in overdue.silences(state, resource)[:1]:
-            why, values["advice"] = f"{why}; {silence.told(state.clock_ms)}", silence.advice
+            why = f"{why}; {silence.told(state.clock_ms)}"
+            values["advice"] = silence.advice
         return Refused(Reason.RESOURCE_IN_USE, why, "resource", metadata=tuple(values.items()))
     why = ""
     advice = ""
@@ -543,18 +628,21 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if why:
         metadata = (("state", resource.state.value), ("advice", advice))
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
-    due_ms = _grace_ends_ms(state.clock_ms, 0, resource.ends)
+    due_ms = _compute_due_ms(state.clock_ms, 0, resource.ends)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
     resource = doubts.note_erasure(state, resource)
-    changed = transitions.end_grace(
-        state, resource, due_ms if resource.state is ORPHANED else min(due_ms, resource.due_ms), erased
-    )
+    if resource.state is not ORPHANED:
+        due_ms = min(due_ms, resource.due_ms)
+    changed = transitions.end_grace(state, resource, due_ms, erased)
     state.chronicle(EventType.GRACE_ENDED, resource, sentences.given(operation.reason), holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
 def retime(state: State, progress: Retiming) -> None:
-    """Apply a namespace's new minimum grace to a bounded number of orphans. Its cleanups wait until all have it."""
+    """Recompute the due times of the next batch of orphans after their namespace's minimum grace has changed.
+
+    The namespace's cleanups wait until all of its orphans have been updated.
+    """
     namespace = progress.namespace
     most = state.bounds.expirations_per_batch_max
     states = (ORPHANED, DUE)
@@ -562,13 +650,14 @@ def retime(state: State, progress: Retiming) -> None:
     chosen = list(islice(waiting, most))
     for orphan in map(state.resources.of_generation, chosen):
         if not orphan.claims and not orphan.grace_ended and state.will_be_cleaned(orphan):
-            _retime_one(state, orphan)
-    state.retimings.discard(namespace)  # namespaces take turns
+            _recompute_due_time(state, orphan)
+    state.retimings.discard(namespace)  # Reinserting the row moves it to the end, so namespaces take turns.
     if len(chosen) == most:
         state.retimings.put(namespace, Retiming(namespace, chosen[-1]))
 
 
-def _retime_one(state: State, orphan: Resource) -> None:
+def _recompute_due_time(state: State, orphan: Resource) -> None:
+    """Update an orphan's due time from its current grace. A due resource returns to its grace if that has not ended."""
     due_ms = max(state.clock_ms, grace_ends_ms(state, orphan, max(orphan.orphaned_ms, orphan.held_until_ms)))
     if orphan.state is ORPHANED:
         if due_ms != orphan.due_ms:
@@ -579,23 +668,30 @@ def _retime_one(state: State, orphan: Resource) -> None:
 
 
 # -- Embargoes (I1, I5) ------------------------------------------------------------------------------------------------
-# If a handler cannot fence, a delete that a stopped leader sent or the network delayed removes whatever is at the
-# target by then. So an embargo blocks the name and the target until late deletes can no longer arrive.
+# A delete request can arrive late, because its leader was suspended or the network delayed it. If the handler cannot
+# fence, the request then removes whatever is at the target by that time. An embargo therefore blocks the resource's
+# name and targets until no late request can arrive.
 #
-# - Each unfenced claim puts name and target under embargo until its deadline plus `embargo_ms`, in cluster time. Of
-#   several claims the latest end counts: any of their attempts may be the late one.
-# - A claim whose attempt has deleted nothing, and never will, does not count.
-# - An embargo outlives its resource, whether that is cleaned, discarded or forgotten.
-# - A resource that an operator removes is under embargo, too, while a late attempt may take effect.
-# - Under an embargo no generation begins with the name, and no resource takes the target or one that overlaps it.
-# - A name under embargo counts towards its namespace's `resources_max`, which bounds the table.
+# - Each unfenced claim puts the name and targets under embargo until the claim's deadline plus `embargo_ms`, in cluster
+#   time. With several claims the latest end applies, because any of their attempts may arrive late.
+# - A claim does not count if its attempt has deleted nothing, and never will.
+# - An embargo remains after its resource is cleaned, discarded or forgotten.
+# - A resource that an operator removes is also under embargo for as long as a failed attempt may take effect.
+# - During an embargo, no resource can be created with that name, or take a target that overlaps an embargoed target.
+# - A name under embargo counts towards its namespace's `resources_max`, which limits the size of the embargo table.
 
-WITHIN_RETRY_MS = 10_000
-"""The retry delay for a target that contains an embargoed one. It may contain many, so the true end is not known."""
+CONTAINS_EMBARGO_RETRY_MS = 10_000
+"""The retry delay for a caller whose target contains a target that is under embargo.
+
+The delay is fixed because the target may contain many embargoed targets, whose latest end is not known.
+"""
 
 
 def extend_embargo(state: State, resource: Resource, until_ms: int, token: int = 0) -> None:
-    """Block the name and all targets until at least `until_ms`. `token`: the claim that may take this back."""
+    """Block the resource's name and targets from reuse until at least `until_ms`.
+
+    `token` identifies the claim that caused this extension, so that `lift_embargo` can undo it.
+    """
     first, *more = (each.target for each in resource.cleanups)
     key = resource.key
     present = state.embargoes.get(key)
@@ -606,7 +702,7 @@ def extend_embargo(state: State, resource: Resource, until_ms: int, token: int =
 
 
 def lift_embargo(state: State, resource: Resource, token: int) -> None:
-    """Take back what this claim has added to the embargo."""
+    """Undo the extension of the resource's embargo that the claim with this token made."""
     embargo = state.embargoes.get(resource.key)
     if embargo is not None and embargo.token == token:
         state.embargoes.pop(resource.key)
@@ -614,29 +710,29 @@ def lift_embargo(state: State, resource: Resource, token: int) -> None:
             extend_embargo(state, resource, embargo.before_ms)
 
 
-def _embargo_on_name(state: State, namespace: str, name: str) -> Refused | None:
-    """Why no generation may begin with this name now, or None."""
+def _check_name_embargo(state: State, namespace: str, name: str) -> Refused | None:
+    """Return a refusal if the resource name is under embargo, or else None."""
     embargo = state.embargoes.get((namespace, name))
     if embargo is None:
         return None
     why = f"an attempt to clean an earlier resource {name!r} may still arrive"
-    return _embargoed(state, why, "resource", embargo.until_ms)
+    return _embargo_refusal(state, why, "resource", embargo.until_ms)
 
 
-def _embargo_on_target(state: State, target: str) -> Refused | None:
-    """Why nobody may take this target now, or None."""
+def _check_target_embargo(state: State, target: str) -> Refused | None:
+    """Return a refusal if the target is under embargo or overlaps a target that is, or else None."""
     targets = state.embargoes.targets
     until_ms = targets.owner(target)
     if until_ms is None:
         overlap = targets.overlap(target)
         if overlap is None:
             return None
-        until_ms = state.clock_ms + WITHIN_RETRY_MS if overlap.owner is None else overlap.owner
+        until_ms = state.clock_ms + CONTAINS_EMBARGO_RETRY_MS if overlap.owner is None else overlap.owner
     why = f"an attempt to clean what was at {target!r} may still arrive"
-    return _embargoed(state, why, "cleanup", until_ms)
+    return _embargo_refusal(state, why, "cleanup", until_ms)
 
 
-def _embargoed(state: State, why: str, field: str, until_ms: int) -> Refused:
+def _embargo_refusal(state: State, why: str, field: str, until_ms: int) -> Refused:
     left_ms = max(1, until_ms - state.clock_ms)
     return Refused(
         Reason.RESOURCE_BEING_CLEANED,
@@ -648,27 +744,31 @@ def _embargoed(state: State, why: str, field: str, until_ms: int) -> Refused:
 
 
 # -- Late attempts -----------------------------------------------------------------------------------------------------
-# A failed attempt may merely have timed out, and can take effect until its claim's deadline. That does not harm a
-# retry. But a target that an operator gives up may be leased again unchanged, and then no fence protects it.
+# An attempt that failed may only have timed out, and can still take effect until its claim's deadline. That is harmless
+# for a retry. But if an operator abandons the cleanup, the unchanged target can be leased again, and fencing does not
+# protect it from the late attempt.
 #
-# A cleaned target needs no such wait: its successor is newer, and handlers that cannot fence have their own embargo.
+# A cleaned target needs no such wait. Whatever replaces it is newer than the attempt, so fencing protects it, and
+# handlers that cannot fence have an embargo anyway.
 
 
-def note_late_attempt(state: State, resource: Resource, made: Claim, *, until_ms: int = 0) -> None:
-    """Record that an attempt may remove the target until its claim's deadline, or `until_ms` if that is later."""
+def note_late_attempt(state: State, resource: Resource, claim: Claim, *, until_ms: int = 0) -> None:
+    """Record that an attempt may still delete the target until its claim's deadline, or `until_ms` if that is later."""
     key: ResourceKey = resource.key
-    until_ms = max(made.deadline_ms + 1, until_ms)
+    until_ms = max(claim.deadline_ms + 1, until_ms)
     if state.features.late_attempts and until_ms > late_attempts_end_ms(state, resource):
         state.late_attempts.put(key, LateAttempt(*key, until_ms))
 
 
 def late_attempts_end_ms(state: State, resource: Resource) -> int:
-    """The first stamp at which no failed attempt can take effect; 0 once that is reached."""
+    """Return the time from which no earlier cleanup attempt can still take effect, or 0 if that time has been
+    reached.
+    """
     late = state.late_attempts.get(resource.key)
     return late.until_ms if late is not None and late.until_ms > state.clock_ms else 0
 
 
 def cover_late_attempts(state: State, resource: Resource) -> None:
-    """Put an embargo on a resource that is removed uncleaned, if an attempt may still take effect."""
+    """Put a resource that is removed without a cleanup under embargo while an earlier attempt may still delete it."""
     if until_ms := late_attempts_end_ms(state, resource):
         extend_embargo(state, resource, until_ms)

@@ -1,18 +1,21 @@
-"""Restores: turn a recovered state into the first state of the next incarnation, which deletes nothing (I9).
+"""Restoring from a backup: turns the recovered state into the first state of the cluster's next incarnation.
 
-The recovered state may lack the latest entries. Therefore:
-- Tokens begin at `incarnation * 2^40`, above every token of an earlier incarnation.
-- Every lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
-- All cleanups are paused until an operator resumes, and then wait out a quarantine (see `quarantine`).
-- Whatever the state knows is in doubt, because its keep may be lost (see `doubts`).
-- An open claim is void, and counts as an attempt. Its resource is not claimed again before its deadline.
-- A cleanup that had begun does not take a later thing of its name for its own: see `cleanups.mark_restored`.
-- Only the founding members are members, whatever other nodes have on their disks. Noted digests are dropped.
+An incarnation is the life of a cluster from its founding or a restore until the next restore. The restore itself
+deletes nothing (I9). The recovered state may lack the latest log entries, so the restore takes these precautions:
 
-The request table stays, so a retry after the disaster is still one operation (I6). Holds, brakes, pauses and settings
-stay, too. The clock continues from the last stamp.
+- Fencing tokens begin at `incarnation * 2^40`, above every token of an earlier incarnation.
+- Every active lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
+- All cleanups are paused until an operator resumes them. They then wait for lost holders (see `quarantine`).
+- Every recovered resource is marked as "in doubt", because a request to keep it may have been lost (see `doubts`).
+- An open claim is cancelled, and counts as an attempt. Its resource is not claimed again before the claim's deadline.
+- A cleanup that had begun must not delete a newer thing of the same name (see `cleanups.mark_restored`).
+- The membership is replaced by the founding members, whatever other nodes have on their disks.
+- The digests that were recorded for comparison between nodes are dropped.
 
-A restore is pure and deterministic, but it is no operation: it happens between two logs.
+The request table is preserved, so a request that is retried after the restore is still applied only once (I6). Holds,
+brakes, pauses and settings are also preserved. Cluster time continues from the last entry's timestamp.
+
+A restore is pure and deterministic. It is not an operation in the log: it happens between the old log and the new one.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -43,21 +46,24 @@ from garbagetruck.cluster.machine.snapshot import ChunkKind, Header
 from garbagetruck.cluster.machine.state import State, lose_time_of_day
 from garbagetruck.cluster.machine.tables import DeadlineTable
 
-PROLONGED_AT_ONCE = 10_000
+TTL_RESTART_BATCH_SIZE = 10_000
 
 D = TypeVar("D", Lease, Session)
 
 
 def begin_incarnation(state: State, succession: Succession) -> None:
-    """Begin the next incarnation in `state`. Its number must be higher, and at most `INCARNATION_MAX`."""
+    """Turn a recovered state into the first state of the next incarnation, in place.
+
+    The new incarnation's number must be higher than the state's, and at most `INCARNATION_MAX`.
+    """
     incarnation = succession.incarnation
     incarnation_id = succession.incarnation_id
     assert state.incarnation < incarnation <= INCARNATION_MAX, "a restored cluster has a higher incarnation"
-    assert succession.members, "somebody begins it"
+    assert succession.members, "a restored cluster has at least one founding member"
     state.use_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
     for feature in Features.namespace_waits, Features.doubts:
         if min(each.feature_level for each in succession.members) >= feature.level:
-            migrations.migrate(state, feature.level)  # the founder would adopt it at once anyway
+            migrations.migrate(state, feature.level)  # The first leader would adopt this level immediately anyway.
     if state.features.target_keeps:
         last_token = (state.incarnation << TOKEN_COUNTER_BITS) + state.token_counter
         state.restores.put(incarnation, Restore(incarnation, state.clock_ms, last_token))
@@ -71,48 +77,53 @@ def begin_incarnation(state: State, succession: Succession) -> None:
         state.digest_notes.pop(index)
     for root_id in list(state.root_conflicts):
         state.root_conflicts.pop(root_id)
-    for host in list(state.absent_hosts):  # it may have come back after the backup
+    for host in list(state.absent_hosts):  # An absent host may have reconnected after the backup was taken.
         state.absent_hosts.pop(host)
     for member in succession.members:
         state.members.put(member.id, member)
     lose_time_of_day(state)
     state.emit(EventType.CLUSTER_RESTORED, detail=sentences.restored(incarnation, succession.source))
-    claimed = _claimed(state)
+    claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
         kinds.migrate_all(state)
     left_out = ((quarantine.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
     quarantine.begin(state, [each.claim for each in claimed if each.claim is not None], left_out)
-    _prolong(state)
+    _restart_all_ttls(state)
     for resource in claimed:
         cleanups.void(state, resource)
     cleanups.mark_restored(state)
     if state.features.doubts:
         doubts.begin(state, state.namespaces)
-    _pause(state, succession.source)
+    _pause_cleanups(state, succession.source)
 
 
-def _claimed(state: State) -> list[Resource]:
-    """The claimed resources, in order of creation."""
+def _list_claimed_resources(state: State) -> list[Resource]:
+    """Return the claimed resources of all namespaces, in order of creation."""
     claimed = (state.generations.after((name, ResourceState.CLAIMED), 0) for name in state.namespaces)
     return [state.resources.of_generation(each) for each in sorted(chain.from_iterable(claimed))]
 
 
-def _prolong(state: State) -> None:
-    """Restart all TTLs. The old timers fire early and find the new deadlines, except those of silent sessions."""
+def _restart_all_ttls(state: State) -> None:
+    """Give every session, and every lease without a session, its full TTL again.
+
+    The existing timers fire early, and are then rescheduled for the new deadlines. Only overdue sessions need new
+    timers.
+    """
     overdue.reconsider(state, state.overdue)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
     _restart_ttls(state.leases, [each.id for each in state.leases.values() if not each.session_id], state.clock_ms)
 
 
 def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: int) -> None:
-    """Restart the TTLs of these rows in slices, so that the table is never in memory twice."""
-    for batch in batched(ids, PROLONGED_AT_ONCE):
+    """Restart the TTLs of the given leases or sessions, in batches so that the table is never in memory twice."""
+    for batch in batched(ids, TTL_RESTART_BATCH_SIZE):
         rows = [table[each] for each in batch]
         table.prolong({each.id: replace(each, deadline_ms=clock_ms + each.ttl_ms) for each in rows})
 
 
-def _pause(state: State, source: str) -> None:
-    assert state.quarantine is not None, "a restore begins one"
+def _pause_cleanups(state: State, source: str) -> None:
+    """Pause all cleanups, with a reason that names the restore and includes the reason of any earlier pause."""
+    assert state.quarantine is not None, "a restore begins a quarantine"
     before = state.cleanups_pause_reason if state.cleanups_paused else ""
     reason = sentences.paused_by_restore(state.incarnation, source, state.quarantine.wait_ms, before)
     state.cleanups_paused = True
@@ -121,53 +132,70 @@ def _pause(state: State, source: str) -> None:
 
 
 # -- Snapshots with a succession ---------------------------------------------------------------------------------------
-# The state may be large, so the restoring command does not load it. It writes the ingredients, and the node builds the
-# state when it starts. The format is: a header with a `Succession`; the whole former snapshot; `LATER_ENTRIES` chunks;
-# an end marker with the number of those chunks. The former snapshot may have this format itself.
+# The restore command does not load the state, which may be large. Instead it writes a snapshot with a `Succession`
+# (the description of the next incarnation), from which the node builds the state when it starts. The format is:
+#
+# 1. A header that contains the `Succession`.
+# 2. The whole snapshot from the backup, called the former snapshot. It may have this format itself.
+# 3. `LATER_ENTRIES` chunks, with the log entries that follow the former snapshot.
+# 4. An end marker with the number of `LATER_ENTRIES` chunks.
 
 
 def opening(former: Header, index: int, term: int, succession: Succession) -> bytes:
-    """The first chunk, before those of `former`. The state will be the one after the entry at `index`."""
+    """Encode the header chunk of a restored snapshot, which precedes the chunks of the backup's snapshot.
+
+    `former` is the header of the backup's snapshot. The restored state includes the log entries up to `index`.
+    """
     written = succession.written()
     header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=written)
     return snapshot.frame(ChunkKind.HEADER, [header])
 
 
 def later(entries: Sequence[LaterEntry]) -> bytes:
-    """A chunk of entries that follow the former snapshot, by rising index."""
+    """Encode a chunk of log entries that follow the backup's snapshot. The entries must be sorted by index."""
     return snapshot.frame(ChunkKind.LATER_ENTRIES, list(entries))
 
 
 def closing(count: int) -> bytes:
-    """The last chunk, after `count` chunks from `later`."""
+    """Encode the end marker of a restored snapshot. `count` is the number of chunks of log entries before it."""
     return snapshot.frame(ChunkKind.END, [count])
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
-    """Load a snapshot, with or without a succession. Raises `Unreadable` and `FormatTooNew`."""
+    """Load a snapshot and return its state. If a restore wrote the snapshot, begin the next incarnation in that state.
+
+    Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if it needs a feature level above `level`.
+    """
     former, succession = read_former(chunks, level)
     if succession is not None:
-        _succeed(former, succession)
+        _apply_succession(former, succession)
     return former
 
 
 def read_former(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[State, Succession | None]:
-    """Like `read`, but return the succession, if any, instead of applying it."""
+    """Load a snapshot, and return its state without beginning the next incarnation.
+
+    The second result describes the next incarnation, and is None unless a restore wrote the snapshot.
+    """
     chunks = iter(chunks)
-    found = _read_one(chunks, level)
+    found = _read_until_end_marker(chunks, level)
     for _ in chunks:
         raise Unreadable("a snapshot goes on after its end marker")
     return found
 
 
-def _read_one(chunks: Iterator[bytes], level: int) -> tuple[State, Succession | None]:
+def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, Succession | None]:
+    """Load one snapshot and apply its later log entries. Return the state, and the succession that is yet to apply.
+
+    The chunks after the snapshot's end marker stay in the iterator.
+    """
     first = next(chunks, b"")
     succession = snapshot.header_in(first, level).succession
     if succession is None:
         return snapshot.read_one(chain((first,), chunks), level)[1], None
-    state, before = _read_one(chunks, level)
-    if before is not None:
-        _succeed(state, before)
+    state, earlier_succession = _read_until_end_marker(chunks, level)
+    if earlier_succession is not None:
+        _apply_succession(state, earlier_succession)
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
         kind, rows = snapshot.open_chunk(chunk, level)
@@ -177,26 +205,29 @@ def _read_one(chunks: Iterator[bytes], level: int) -> tuple[State, Succession | 
         if kind != ChunkKind.LATER_ENTRIES:
             raise Unreadable(f"{snapshot.NAMES[kind]} chunk found where log entries must follow a snapshot")
         for entry in rows:
-            _apply(machine, entry)
+            _replay_entry(machine, entry)
     raise Unreadable("a snapshot is cut short")
 
 
-def _apply(machine: Machine, entry: LaterEntry) -> None:
+def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
+    """Apply a log entry from the backup, or skip it if the operator asked for that. Raise `Unreadable` if it fails."""
     if entry.skipped is not None:
         machine.skip(entry.index, entry.skipped)
         return
     try:
         machine.apply(entry.payload)
-    except (FormatTooNew, MemoryError):  # neither is the entry's fault: to skip it would lose what it did
+    except (FormatTooNew, MemoryError):
+        # The entry itself is valid, so do not advise skipping it: that would lose its changes.
         raise
     except Exception as error:
-        known_as = f"{entry.index}:{isal_zlib.crc32(entry.payload):08x}"
+        entry_id = f"{entry.index}:{isal_zlib.crc32(entry.payload):08x}"
         raise Unreadable(
-            f"entry {known_as} behind it cannot be applied ({error!r}); restore once more with it in node.skip_entries"
+            f"entry {entry_id} behind it cannot be applied ({error!r}); restore once more with it in node.skip_entries"
         ) from error
 
 
-def _succeed(state: State, succession: Succession) -> None:
+def _apply_succession(state: State, succession: Succession) -> None:
+    """Begin the next incarnation. Raise `Unreadable` if the state has no cluster id or the new number is not higher."""
     if not state.cluster_id or succession.incarnation <= state.incarnation:
         raise Unreadable(
             f"incarnation {succession.incarnation} cannot follow {state.incarnation} of {state.cluster_id!r}"

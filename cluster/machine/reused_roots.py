@@ -1,9 +1,10 @@
-"""Reused roots: those that an earlier cluster with the same id has cleaned before this one was founded (I14, I18).
+"""Tracks reused roots: folders in which an earlier cluster with the same cluster id has deleted files (I14, I18).
 
-That cluster's keeps are lost, and they may have been in any store. So while a root is recorded as reused, every cleanup
-waits, except those of names that were drawn in this cluster. The earlier cluster cannot have kept such a name.
+The earlier cluster's records of what was made permanent are lost, and may have covered things in any store. Therefore
+all cleanups wait while any root is recorded as reused. The exception is a temporary thing whose random name was
+generated in the current cluster, because the earlier cluster cannot have kept that name.
 
-The leader decides which roots are reused: see `cleanup/root_watch.py`.
+The leader detects reused roots: see `cleanup/root_watch.py`.
 """
 
 from garbagetruck.cluster.machine.model import Resource, ReusedRoot
@@ -12,9 +13,11 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 
 WHY = "an earlier cluster had the same id and its keeps are lost, so the handlers clean only new temporary things"
+"""The explanation that users see when a cleanup waits because of a reused root."""
 
 
 def note(state: State, operation: NoteReusedRoot) -> Acknowledged:
+    """Record that a root is reused, or remove that record."""
     if operation.is_reused:
         state.reused_roots.put(operation.progress_file, ReusedRoot(operation.progress_file))
     else:
@@ -23,5 +26,5 @@ def note(state: State, operation: NoteReusedRoot) -> Acknowledged:
 
 
 def holds(state: State, resource: Resource) -> bool:
-    """Whether this resource's cleanup has to wait because of a reused root."""
+    """Return True if the resource's cleanup must wait because an earlier cluster with the same id has used a root."""
     return bool(state.reused_roots.rows) and not resource.drawn_in

@@ -1,12 +1,14 @@
-"""The progress of cleanups that delete rows in committed batches.
+"""Tracks the progress of SQL cleanups that delete rows in separately committed batches.
 
-A claim reserves some batches, and its report says how many it used. If no report comes, all of them count as used. So
-a step never commits more than its `batches_max`, however many leaders die.
+A claim reserves a number of batches, and the attempt's report states how many of them it used. If no report arrives,
+all reserved batches count as used. A step therefore never commits more than its `batches_max`, however many leaders
+crash.
 
 Invariants (I13):
-- A resource has a `BatchProgress` exactly while a batch of its current cleanup may have committed. It then counts as
-  partly deleted, and can be neither leased nor kept. That lasts while a restore has set this cleanup aside.
-- The number of rows is a lower bound, and is called exact only if the outcome of every commit was reported.
+- A resource has a `BatchProgress` if and only if a batch of its current cleanup may have committed. The resource then
+  counts as partly deleted, and can be neither leased nor kept. This also holds while that cleanup is suspended after a
+  restore.
+- The number of deleted rows is a lower bound. It is marked as exact only if the outcome of every commit was reported.
 """
 
 from itertools import zip_longest
@@ -20,7 +22,7 @@ from garbagetruck.cluster.machine.state import State
 
 
 def reserve(state: State, resource: Resource, batches: BatchCounts) -> None:
-    """Record the batches that a new claim may commit."""
+    """Record how many batches a new claim is allowed to commit."""
     progress = state.batch_progress.get(resource.key)
     if progress is None:
         had_no_effect = resource.if_gone is ALREADY_GONE
@@ -29,14 +31,17 @@ def reserve(state: State, resource: Resource, batches: BatchCounts) -> None:
 
 
 def end_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
-    """Replace the claim's reservation with what it has committed. Without a report, that may be all of it."""
+    """Replace a claim's reserved batches with the batches that its attempt reported as committed.
+
+    If there is no report, assume that all reserved batches were used.
+    """
     progress = state.batch_progress.get(resource.key)
     if progress is None:
         return
     if report is None:
         report = BatchReport(used=progress.reserved, is_exact=False)
-    # At the limit it becomes a dead letter. An operator who retries that allows as many batches again.
-    used = () if report.is_at_limit else _added(progress.used, report.used)
+    # A cleanup that reaches `batches_max` becomes a dead letter. Reset the count, so a retry gets the full limit again.
+    used = () if report.is_at_limit else _add_counts(progress.used, report.used)
     progress = replace(
         progress,
         reserved=(),
@@ -51,24 +56,31 @@ def end_claim(state: State, resource: Resource, report: BatchReport | None) -> N
         state.batch_progress.pop(resource.key)
 
 
-def _added(one: BatchCounts, other: BatchCounts) -> BatchCounts:
+def _add_counts(one: BatchCounts, other: BatchCounts) -> BatchCounts:
+    """Add two tuples of batch counts element by element. The shorter tuple is padded with zeros."""
     return tuple(map(sum, zip_longest(one, other, fillvalue=0)))
 
 
 def are_running(state: State, resource: Resource) -> bool:
-    """Whether the resource's claim commits batches. Its executor then looks for a hold before each commit."""
+    """Return True if the resource's current claim deletes rows in batches.
+
+    The executor of such a claim checks for a hold before each commit.
+    """
     progress = state.batch_progress.get(resource.key)
     return progress is not None and bool(progress.reserved)
 
 
 def have_deleted(state: State, resource: Resource) -> bool:
-    """Whether a batch of the running cleanup is known to have committed."""
+    """Return True if at least one batch of the resource's current cleanup is known to have committed."""
     progress = state.batch_progress.get(resource.key)
     return progress is not None and progress.batches > 0 and resource.interrupted is None
 
 
 def with_rows(state: State, resource: Resource, ending: Ending) -> Ending:
-    """Add the number of rows to the ending's reason, if its cleanup is the one that has deleted them."""
+    """Return the history record `ending` with the number of deleted rows appended to its reason.
+
+    The record is returned unchanged unless it describes the cleanup step that deleted rows in batches.
+    """
     progress = state.batch_progress.get(resource.key)
     step = resource.step if resource.interrupted is None else resource.interrupted.step
     if progress is None or ending.step != step:

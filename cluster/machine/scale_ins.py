@@ -1,19 +1,21 @@
-"""Tells a scale-in from an outage while a brake is engaged, so that a scale-in holds back only its own things.
+"""Distinguishes a scale-in (holders shut down on purpose) from an outage while a brake is engaged.
 
-Killed pods look just like pods behind a proxy that has stopped: the streams of both are closed. But if that was the
-only proxy, nobody could renew any more, nor use a ticket or a timer. So a namespace is *scaled in* while all of this
-holds:
+After a scale-in, the brake blocks only the cleanups of the missing holders' resources, and other cleanups continue.
 
-- The holders that engaged the brake have exited, or are back. Any other is a *suspect*.
-- The namespace is *confirmed*: a holder from before the loss has renewed after it, or the missing ones were replaced.
-  It stays confirmed when a deployment replaces that holder.
-- Some holder of it still renews.
-- Those that went silent later are too few for a brake.
+Killed pods look the same as pods behind a proxy that has stopped, because the streams of both are closed. But if the
+only proxy had stopped, no holder could renew any more, or use a ticket or a timer. A periodic *review* of the brake
+therefore treats a namespace as *scaled in* while all of these conditions hold:
+
+- All holders whose loss engaged the brake have exited or returned. A holder that has done neither is a *suspect*.
+- The namespace is *confirmed*: a holder from before the loss has renewed after the loss, or the missing holders were
+  replaced. The namespace stays confirmed if a deployment later replaces that holder.
+- At least one holder in the namespace still renews.
+- The holders that went silent after the loss are too few to engage a brake.
 
 Invariants:
-- Nothing here engages or releases a brake, or changes how long it lasts.
-- Each time that a brake engages, it holds everything until a review has found a scale-in.
-- A resource on which a missing holder lost a lease is held in any case.
+- This module never engages or releases a brake, and never changes how long a brake lasts.
+- Whenever a brake engages, it blocks all cleanups in its scope until a review has found a scale-in.
+- A resource on which a missing holder lost a lease is blocked even after a scale-in.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,27 +31,33 @@ from garbagetruck.cluster.machine.model import LIVE, ORPHANED, BrakeReview, Hold
 from garbagetruck.cluster.machine.state import State
 
 REVIEW_MS = 2_000
-"""How often an engaged brake is reviewed, in cluster time."""
+"""The interval, in cluster time, at which an engaged brake is checked for a scale-in."""
 SUSPECTS_MAX = 100
-"""With more, every missing holder that has not exited is a suspect."""
-SAMPLED_MAX = 256
-"""How many of a namespace's oldest sessions a review reads, and how many of its holders with leases."""
-LEASES_SAMPLED_MAX = 4
-"""How many leases it reads of each of those holders."""
-LOST_BY_MAX = 4
-"""A resource that more holders have lost does not record them, and is held by every brake."""
+"""The maximum length of a review's list of suspects (holders that engaged the brake and have not exited).
 
-# -- What a scale-in holds ---------------------------------------------------------------------------------------------
+If there are more, no list is stored, and every missing holder that has not exited counts as a suspect.
+"""
+SAMPLED_MAX = 256
+"""The maximum number of sessions, and of holders, that one review of a brake samples in each namespace."""
+LEASES_SAMPLED_MAX = 4
+"""The maximum number of leases that a review of a brake reads for each sampled holder."""
+LOST_BY_MAX = 4
+"""The maximum number of holders with expired leases that a resource records in `lost_by`.
+
+If there are more, the resource records none of them, and a brake blocks its cleanup even after a scale-in.
+"""
+
+# -- Which cleanups a scale-in blocks ----------------------------------------------------------------------------------
 
 
 def is_scaled_in(state: State, scope: str, name: str) -> bool:
-    """Whether the engaged brake of this scope holds only the things of the namespace's missing holders."""
+    """Return True if the scope's engaged brake blocks only the missing holders' resources in the namespace `name`."""
     review = state.brake_reviews.get(scope)
     return review is not None and name in review.scaled_in
 
 
 def with_loss(state: State, resource: Resource, lease: Lease) -> Resource:
-    """Add the holder of an expiring lease to `lost_by`. The caller stores the result."""
+    """Return the resource with the holder of an expiring lease added to `lost_by`. The caller stores the result."""
     has_lost_before = resource.ends is not None and resource.ends.expired
     lost_by = resource.lost_by if has_lost_before else ()
     if lost_by is None or not state.features.scale_ins:
@@ -61,9 +69,10 @@ def with_loss(state: State, resource: Resource, lease: Lease) -> Resource:
 
 
 def is_unrelated(state: State, resource: Resource) -> bool:
-    """Whether no missing holder has a lease on the resource, or has lost one by expiry.
+    """Return True if no missing holder has a lease on the resource, and none had a lease on it that expired.
 
-    The answer is recorded when it falls due, because the cleanups of one ready queue must be held alike.
+    For a resource that is already due, return the value that was recorded when it became due. The value is fixed then
+    because a brake must treat all cleanups in one ready queue alike.
     """
     if resource.state is LIVE:
         holders = [state.leases[each].holder for each in resource.leases]
@@ -72,13 +81,15 @@ def is_unrelated(state: State, resource: Resource) -> bool:
         return resource.is_unrelated
     if resource.lost_by is None:
         return False
-    is_loss_uncounted = resource.orphaned_ms == state.clock_ms  # without a grace, it falls due before the brakes count
+    # An orphan without a grace becomes due before the brakes have counted its holder as missing.
+    is_loss_uncounted = resource.orphaned_ms == state.clock_ms
     if resource.lost_by and is_loss_uncounted:
         return False
     return _are_all_present(state, resource.namespace, resource.lost_by)
 
 
 def _are_all_present(state: State, name: str, holders: Iterable[str]) -> bool:
+    """Return True if none of these holders is missing from the namespace `name`."""
     return not any(departures.is_missing(state, (name, each)) for each in holders)
 
 
@@ -86,22 +97,26 @@ def _are_all_present(state: State, name: str, holders: Iterable[str]) -> bool:
 
 
 def note_engaging(state: State, scope: str, missing: list[HolderKey]) -> None:
-    """Begin the review of a brake that is about to engage, or to engage again, for these awaited holders."""
+    """Create the review record for a brake that is about to engage, or engage again, because of the `missing`
+    holders.
+    """
     names = {name for name, _ in missing}
     began_ms = max(departures.losses(state, name).gone_ms for name in names)
     suspects = _list_suspects(state, scope, missing)
     if earlier := review_of(state, scope):
         names.update(earlier.unconfirmed)
         suspects = _merge_suspects(earlier.suspects, suspects)
-        if earlier.unconfirmed:  # a holder that came after the earlier loss shows nothing about that one
+        # Keep the earlier time: a holder that arrived after the earlier loss does not prove that it was a scale-in.
+        if earlier.unconfirmed:
             began_ms = earlier.began_ms
     state.brake_reviews.put(scope, BrakeReview(scope, began_ms, suspects, tuple(sorted(names))))
 
 
 def review_of(state: State, scope: str) -> BrakeReview | None:
-    """The latest review of a brake, or None if it is not engaged.
+    """Return the latest scale-in review of the scope's brake, or None if the brake is not engaged.
 
-    A brake that engaged at an older feature level, or for a straggler, begins with the most cautious assumptions.
+    A brake has no stored review at first if it engaged at an older feature level, or for a single holder whose silence
+    was noticed late. In that case, return a review with the most cautious assumptions.
     """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
@@ -113,32 +128,37 @@ def review_of(state: State, scope: str) -> BrakeReview | None:
 
 
 def review_if_due(state: State, scope: str) -> None:
-    """Find out which namespaces of an engaged brake are scaled in."""
+    """Update which namespaces of an engaged brake count as scaled in, at most once every `REVIEW_MS`."""
     review = review_of(state, scope) if state.features.scale_ins else None
     if review is None or state.clock_ms < review.checked_ms + REVIEW_MS:
         return
     review = replace(review, checked_ms=state.clock_ms, suspects=suspects_of(state, review), scaled_in=())
     knows_all_missing = brake_scopes.count_awaited(state, scope) < brake_scopes.AWAITED_MAX
     if review.suspects is not None and knows_all_missing:
-        review = _look_at_holders(state, review)
+        review = _detect_scale_ins(state, review)
     state.brake_reviews.put(scope, review)
 
 
-def _look_at_holders(state: State, review: BrakeReview) -> BrakeReview:
+def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
+    """Return the review with its suspects and its scaled-in namespaces updated from a sample of the current holders."""
     scope = review.scope
     renewing = {name: renewing_holders(state, name) for name in _held_namespaces(state, scope)}
-    review = _confirm(state, review, renewing)
+    review = _confirm_namespaces(state, review, renewing)
     if any(renewing.values()):
         review = replace(review, renewed_ms=state.clock_ms)
-    if silent := _later_mass_silence(state, scope, renewing):
+    if silent := _find_new_mass_silence(state, scope, renewing):
         return replace(review, suspects=_merge_suspects(review.suspects, _list_suspects(state, scope, silent)))
     if review.suspects or cuts.is_pending(state, scope):
         return review
     return replace(review, scaled_in=tuple(name for name in review.confirmed if renewing[name]))
 
 
-def _confirm(state: State, review: BrakeReview, renewing: dict[str, dict[str, int]]) -> BrakeReview:
-    """Confirm the namespaces that have a survivor, or all if the missing holders were replaced."""
+def _confirm_namespaces(state: State, review: BrakeReview, renewing: dict[str, dict[str, int]]) -> BrakeReview:
+    """Return the review with more namespaces confirmed as still able to reach the cluster.
+
+    A namespace is confirmed if a holder from before the loss has renewed since the brake engaged. All namespaces with
+    losses are confirmed if the missing holders were replaced.
+    """
     scope = review.scope
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     assert since_ms is not None, "only an engaged brake is reviewed"
@@ -151,7 +171,7 @@ def _confirm(state: State, review: BrakeReview, renewing: dict[str, dict[str, in
         if any(is_survivor((name, holder), renewed_ms) for holder, renewed_ms in holders.items()):
             confirmed.add(name)
     unconfirmed = set(review.unconfirmed)
-    if state.clock_ms < since_ms + brake_scopes.window_ms(state, scope):  # the mass loss may still be spreading
+    if state.clock_ms < since_ms + brake_scopes.window_ms(state, scope):  # More namespaces may still lose holders.
         unconfirmed |= _namespaces_with_losses(state, scope)
     unconfirmed -= confirmed
     may_be_replaced = any(renewing.get(name) for name in unconfirmed)
@@ -166,12 +186,14 @@ def _confirm(state: State, review: BrakeReview, renewing: dict[str, dict[str, in
 
 
 def _held_namespaces(state: State, scope: str) -> list[str]:
+    """Return the namespaces whose cleanups the scope's brake blocks."""
     if scope == FLEET:
         return [each.scope for each in state.losses.values() if each.is_held]
     return [scope]
 
 
 def _namespaces_with_losses(state: State, scope: str) -> set[str]:
+    """Return the namespaces in which the scope's brake is waiting for missing holders."""
     if scope == FLEET:
         return {name for name, _ in state.fleet_missing}
     return {scope}
@@ -180,52 +202,63 @@ def _namespaces_with_losses(state: State, scope: str) -> set[str]:
 # -- Suspects ----------------------------------------------------------------------------------------------------------
 
 Suspects = tuple[HolderKey, ...] | None
-"""None: there are more than `SUSPECTS_MAX`."""
+"""The missing holders that have not exited, and so may still be working. None if there are over `SUSPECTS_MAX`."""
 
 
 def suspects_of(state: State, review: BrakeReview) -> Suspects:
-    """The review's suspects that have neither exited nor returned by now."""
+    """Return the review's suspects (missing holders that may still be working) that have not exited or returned
+    since.
+    """
     if review.suspects is None:
         return _list_suspects(state, review.scope, brake_scopes.awaited(state, review.scope))
     return _list_suspects(state, review.scope, review.suspects)
 
 
 def _list_suspects(state: State, scope: str, holders: Iterable[HolderKey]) -> Suspects:
+    """Return those of `holders` that the brake waits for and that have not exited, or None if there are too many."""
     awaited = (key for key in holders if brake_scopes.awaits(state, scope, key))
     silent = (key for key in awaited if not departures.has_exited(state, key))
-    return _bounded(islice(silent, SUSPECTS_MAX + 1))
+    return _sort_unless_too_many(islice(silent, SUSPECTS_MAX + 1))
 
 
 def _merge_suspects(some: Suspects, others: Suspects) -> Suspects:
     if some is None or others is None:
         return None
-    return _bounded({*some, *others})
+    return _sort_unless_too_many({*some, *others})
 
 
-def _bounded(holders: Iterable[HolderKey]) -> Suspects:
+def _sort_unless_too_many(holders: Iterable[HolderKey]) -> Suspects:
     suspects = tuple(sorted(holders))
     return suspects if len(suspects) <= SUSPECTS_MAX else None
 
 
-def _later_mass_silence(state: State, scope: str, renewing: dict[str, dict[str, int]]) -> set[HolderKey]:
-    """The holders that have just gone silent, if they are enough for a brake.
+def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[str, int]]) -> set[HolderKey]:
+    """Return the holders that recently went silent if they are enough to engage a brake, or else an empty set.
 
-    The brake itself does not notice that within its first window, nor before the first of them loses a lease.
+    The engaged brake does not detect such a second mass silence during its first window, or before one of those holders
+    loses a lease.
     """
-    silent = {(name, holder) for name in renewing for holder in _newly_silent(state, name)}
-    others = {(name, holder) for name, holders in renewing.items() for holder in holders} - silent
+    silent: set[HolderKey] = set()
+    others: set[HolderKey] = set()
+    for name, holders in renewing.items():
+        silent.update((name, holder) for holder in _sample_newly_silent_holders(state, name))
+        others.update((name, holder) for holder in holders)
+    others -= silent
     if brake_scopes.too_many(brake_scopes.settings(state, scope), len(silent), len(silent) + len(others)):
         return silent
     return set()
 
 
-def _newly_silent(state: State, name: str) -> Iterator[str]:
-    """A sample of the holders that lost a lease without an exit within the window, or began to miss heartbeats."""
+def _sample_newly_silent_holders(state: State, name: str) -> Iterator[str]:
+    """Yield a sample of the namespace's holders that went silent within the brake's window.
+
+    Such a holder has either lost a lease without exiting, or begun to miss its session's heartbeats.
+    """
     earliest_ms = state.clock_ms - state.namespaces[name].brake.window_ms
     for holder, lost_ms in islice(reversed(state.expired_holders.get(name, {}).items()), SAMPLED_MAX):
         if lost_ms > earliest_ms and not departures.has_exited(state, (name, holder)):
             yield holder
-    for session in _open_sessions(state, name):
+    for session in _sample_open_sessions(state, name):
         overdue_since_ms = state.heard_ms(session) + session.ttl_ms // 2
         if earliest_ms < overdue_since_ms < state.clock_ms:
             yield session.holder
@@ -235,29 +268,32 @@ def _newly_silent(state: State, name: str) -> Iterator[str]:
 
 
 def renewing_holders(state: State, name: str) -> dict[str, int]:
-    """A sample of the namespace's holders that still renew, each with the time of its latest renewal.
+    """Return a sample of the namespace's holders that still renew, mapped to the time of each one's latest renewal.
 
-    A renewal by a stream counts, because it shows that the way to the cluster is open. One from before the
-    namespace's latest loss does not: a lease with a long TTL outlasts the proxy that it came through.
+    A renewal that a node made for an open stream counts, because it proves that the holder can reach the cluster. A
+    renewal from before the namespace's latest loss does not count, because a lease with a long TTL can outlast the
+    proxy through which it was renewed.
     """
     latest_ms: dict[str, int] = {}
     renewed: list[Session | Lease] = [
-        each for each in _open_sessions(state, name) if departures.is_connected(state, each)
+        each for each in _sample_open_sessions(state, name) if departures.is_connected(state, each)
     ]
-    renewed += _leases_without_session(state, name)
+    renewed += _sample_leases_without_session(state, name)
     for each in renewed:
         latest_ms[each.holder] = max(latest_ms.get(each.holder, 0), each.deadline_ms - each.ttl_ms)
     gone_ms = departures.losses(state, name).gone_ms
     return {holder: renewed_ms for holder, renewed_ms in latest_ms.items() if renewed_ms > gone_ms}
 
 
-def _open_sessions(state: State, name: str) -> Iterator[Session]:
+def _sample_open_sessions(state: State, name: str) -> Iterator[Session]:
+    """Yield those of the namespace's oldest `SAMPLED_MAX` sessions whose stream has not been closed."""
     return (each for each in islice(state.sessions_in(name), SAMPLED_MAX) if not departures.is_closed(state, each))
 
 
-def _leases_without_session(state: State, name: str) -> Iterator[Lease]:
-    """A sample of the heartbeat leases that are renewed one by one, as those of `lease exec` are."""
-    for holder in nsmallest(SAMPLED_MAX, state.renewed_leases[name]):  # that index has no replicated order
+def _sample_leases_without_session(state: State, name: str) -> Iterator[Lease]:
+    """Yield a sample of the namespace's heartbeat leases that have no session, such as those of `lease exec`."""
+    # The order of `renewed_leases` can differ between nodes, so sort it to get a deterministic sample.
+    for holder in nsmallest(SAMPLED_MAX, state.renewed_leases[name]):
         for lease_id in islice(state.leases_by_holder.values((name, holder)), LEASES_SAMPLED_MAX):
             lease = state.leases[lease_id]
             if not lease.session_id and kinds.of(state, lease) is HEARTBEAT:

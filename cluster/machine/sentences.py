@@ -1,11 +1,11 @@
-"""FORMAT: every sentence that the machine stores in its state. Reword none of them.
+"""FORMAT: all text that the state machine stores in its state. Do not reword any of it.
 
-Events, errors and reasons count towards the digest, the snapshots and the weight of the history. A node that worded one
-differently would diverge from the others, which pauses all cleanups, and could no longer open its own past. The pinned
-logs in `tests/released` hold every one of them.
+The text of events, errors and reasons is part of the digest and the snapshots, and counts towards the size of the
+history. A node with different wording would diverge from the other nodes, which pauses all cleanups, and could no
+longer replay its own log. The pinned logs in `tests/released` contain every sentence.
 
-Add none either, where it can be avoided: new state stores codes and values, and the API makes the words. Refusals and
-obstacles are not stored, so they are worded where they arise, and may change.
+Avoid adding sentences: new state should store codes and values, which the API turns into text. Refusals and obstacles
+(the reasons why a cleanup is waiting) are not stored, so their text is written where they arise, and may change.
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,21 +23,24 @@ from garbagetruck.cluster.machine.model import (
 )
 
 Sentence = NewType("Sentence", str)
-"""Text that may be stored. Only this module makes one, so the type checker finds text that is worded elsewhere."""
+"""Text that may be stored in the replicated state.
+
+Only this module creates a `Sentence`, so the type checker reports any attempt to store text that was written elsewhere.
+"""
 
 NOTHING = Sentence("")
 NAMED_TARGET_MAX = 200
-"""Characters of each target in a sentence that lists several."""
+"""The number of characters to which each target is truncated in a sentence that lists several targets."""
 PAUSE_REASON_MAX = 1_024
-"""Characters."""
+"""The number of characters to which a pause reason is truncated when earlier reasons are appended to it."""
 
 
 def given(text: str) -> Sentence:
-    """Text that came with an operation, such as an operator's reason or a handler's error."""
+    """Wrap text that an operation supplied, such as an operator's reason or a handler's error, as a `Sentence`."""
     return Sentence(text)
 
 
-def _operator(actor: str) -> str:
+def _actor_or_default(actor: str) -> str:
     return actor or "an operator"
 
 
@@ -47,7 +50,10 @@ END_REASONS = {each: Sentence(each.value) for each in EndReason}
 
 
 def released_on_behalf(end: EndReason, actor: str, reason: str) -> Sentence:
-    return Sentence(f"{end}{actor and ' by '}{actor}{reason and ': '}{reason}")
+    """Describe a lease that was released on its holder's behalf, with the actor and the reason if they are given."""
+    by_actor = f" by {actor}" if actor else ""
+    because = f": {reason}" if reason else ""
+    return Sentence(f"{end}{by_actor}{because}")
 
 
 def orphaned(due_ms: int) -> Sentence:
@@ -75,18 +81,24 @@ def no_cleanup() -> Sentence:
 
 
 def last_hold_gone(kept_by: str | None) -> Sentence:
-    return Sentence(f"the last hold is gone and {no_cleanup() if kept_by is None else f'it was {kept(kept_by)}'}")
+    why = no_cleanup() if kept_by is None else f"it was {kept(kept_by)}"
+    return Sentence(f"the last hold is gone and {why}")
 
 
 def forgotten(actor: str, reason: str) -> Sentence:
-    return Sentence(f"by {_operator(actor)}{reason and ': '}{reason}")
+    because = f": {reason}" if reason else ""
+    return Sentence(f"by {_actor_or_default(actor)}{because}")
 
 
 def outlived(generation: int) -> Sentence:
+    """Describe a restored resource that is forgotten because a later generation, lost in the restore, had replaced
+    it.
+    """
     return Sentence(f"it had ended before generation {generation}, which the restore lost")
 
 
 def with_uncleaned(why: Sentence, targets: Iterable[str]) -> Sentence:
+    """Append the list of targets that were not cleaned to the sentence `why`."""
     return Sentence(f"{why}; not cleaned: {', '.join(each[:NAMED_TARGET_MAX] for each in targets)}")
 
 
@@ -99,10 +111,12 @@ def hold_ended(hold_id: str) -> Sentence:
 
 
 def holder_refused(grant: str) -> Sentence:
-    return Sentence(f"its holder was refused: {f'grant {grant}' if grant else 'no valid credentials'}")
+    credentials = f"grant {grant}" if grant else "no valid credentials"
+    return Sentence(f"its holder was refused: {credentials}")
 
 
 def holder_displaced() -> Sentence:
+    """Describe the hold on a resource whose target belongs to another holder, whose lease a restore has lost."""
     return Sentence("its cleanup would delete the thing of a holder whose lease the restore lost")
 
 
@@ -123,6 +137,7 @@ def authority_removed() -> Sentence:
 
 
 def kept_after_refusal() -> Sentence:
+    """Describe the removal of the hold for a refused keep, once the resource has been kept after all."""
     return Sentence(f"{KEEP_REFUSED_HOLD}: it is kept now")
 
 
@@ -158,20 +173,25 @@ def reported_with_retry(claim: Claim, text: str, delay_ms: int) -> Sentence:
 
 
 def reported_under_verdict(claim: Claim, text: str) -> Sentence:
+    """Describe an attempt's report when no retry follows, because an operator has already decided to end the
+    cleanup.
+    """
     return Sentence(f"{reported(claim, text)}; no other follows")
 
 
 def lapsed(claim: Claim, *, still_leads: bool) -> Sentence:
-    return Sentence(
-        f"{attempt(claim)} did not report before its deadline{'' if still_leads else ', and no longer leads'}"
-    )
+    """Describe a claim that reached its deadline without a report."""
+    leadership = "" if still_leads else ", and no longer leads"
+    return Sentence(f"{attempt(claim)} did not report before its deadline{leadership}")
 
 
 def voided(claim: Claim) -> Sentence:
+    """Describe a claim that a restore has cancelled."""
     return Sentence(f"{attempt(claim)} was under way when the cluster was restored")
 
 
 def voided_with_verdict(claim: Claim, actor: str, verdict: str) -> Sentence:
+    """Describe a claim that a restore has cancelled while an operator's decision on the cleanup was pending."""
     return Sentence(f"{voided(claim)}; {actor} had said that it is {verdict}, which has to be said again")
 
 
@@ -180,6 +200,7 @@ def trashed_before_erasure() -> Sentence:
 
 
 def revived() -> Sentence:
+    """Describe the automatic retry of a dead letter whose handler works again."""
     return Sentence("its handler works")
 
 
@@ -187,7 +208,7 @@ def revived() -> Sentence:
 
 
 def discarded(actor: str) -> Sentence:
-    return Sentence(f"discarded by {_operator(actor)}")
+    return Sentence(f"discarded by {_actor_or_default(actor)}")
 
 
 def retargeted(old: str, new: str, reason: str) -> Sentence:
@@ -244,11 +265,11 @@ def brake_timed_out(missing: int) -> Sentence:
 
 
 def brake_disabled(actor: str) -> Sentence:
-    return Sentence(f"switched off by {_operator(actor)}")
+    return Sentence(f"switched off by {_actor_or_default(actor)}")
 
 
 def brake_approved(actor: str, reason: str) -> Sentence:
-    return Sentence(f"approved by {_operator(actor)}: {reason}")
+    return Sentence(f"approved by {_actor_or_default(actor)}: {reason}")
 
 
 def breaker_opened(handler: str, reason: str, pause_ms: int) -> Sentence:
@@ -264,7 +285,7 @@ def trial_succeeded(handler: str) -> Sentence:
 
 
 def breaker_closed(handler: str, actor: str, reason: str) -> Sentence:
-    return Sentence(f"handler {handler}: by {_operator(actor)}: {reason}")
+    return Sentence(f"handler {handler}: by {_actor_or_default(actor)}: {reason}")
 
 
 # -- Settings, members and restores ------------------------------------------------------------------------------------
@@ -283,8 +304,10 @@ def stories_bounded(age_ms: int) -> Sentence:
 
 
 def paused(reason: str, before: str) -> Sentence:
-    """The newest reason, and the earlier ones as far as there is room."""
-    return Sentence(f"{reason}; paused before: {before}"[:PAUSE_REASON_MAX] if before else reason)
+    """Return the new pause reason followed by the earlier reasons, if any, truncated to `PAUSE_REASON_MAX`."""
+    if not before:
+        return Sentence(reason)
+    return Sentence(f"{reason}; paused before: {before}"[:PAUSE_REASON_MAX])
 
 
 def leader_changed(leader: str, epoch: int) -> Sentence:
@@ -335,43 +358,56 @@ def wait_ended(reason: str) -> Sentence:
 
 
 def paused_by_restore(incarnation: int, source: str, wait_ms: int, before: str) -> Sentence:
+    earlier_pause = f" (they were paused before: {before})" if before else ""
     return Sentence(
         f"restored from {source} as incarnation {incarnation}; resume for all namespaces when holders and handlers are "
-        f"back: cleanups begin {wait_ms} ms after that{before and f' (they were paused before: {before})'}"
+        f"back: cleanups begin {wait_ms} ms after that{earlier_pause}"
     )
 
 
 # -- Reading -----------------------------------------------------------------------------------------------------------
-# Some stored facts exist only as text. Only these functions and `base/wording.py` look into a sentence.
+# Some facts are stored only as text. Only the functions below and `base/wording.py` may parse a stored sentence.
 
 TARGET_MOVED = "the root is another folder now"
-"""How the executor begins an attempt's error when the cleanup's parameters lead to another target."""
+"""The prefix of an attempt's error when the cleanup's parameters resolve to a different target than the recorded
+one.
+"""
 MADE_AGAIN = "it may have been made again since the backup that was restored"
-"""Likewise, when it finds something else than a restored resource's cleanups had left."""
+"""The prefix of an attempt's error when a restored resource's target may have been recreated since the backup."""
 _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
 def read_target_moved(error: str) -> bool:
+    """Return True if an attempt failed because the cleanup's parameters resolve to a different target."""
     return error.startswith(TARGET_MOVED)
 
 
 def read_made_again(error: str) -> bool:
+    """Return True if an attempt failed because the target may have been recreated since the restored backup."""
     return error.startswith(MADE_AGAIN)
 
 
 def read_detail(event: Event) -> str:
-    """An event's detail for people: `20m27s` in place of `1227966 ms`."""
+    """Return an event's detail for display, with durations such as `1227966 ms` formatted as `20m27s`."""
     if event.type is EventType.CLEANUPS_PAUSED:
         return read_pause_reason(event.detail)
     return reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
 
 
 def read_pause_reason(reason: str) -> str:
-    """Likewise, the reason of a pause that a restore made. An operator's own words stay."""
+    """Return a pause reason for display.
+
+    The duration in a restore's reason is formatted; other reasons are unchanged.
+    """
     before, mark, after = reason.partition(" ms after that")
-    return reword_duration(before + mark) + after if mark and "cleanups begin" in before else reason
+    is_from_restore = mark and "cleanups begin" in before
+    if is_from_restore:
+        return reword_duration(before + mark) + after
+    return reason
 
 
 def read_brake_reason(reason: str) -> str:
-    """Likewise, the reason of a namespace's brake."""
+    """Return the reason of a namespace's brake for display, with its duration in milliseconds formatted like
+    `20m27s`.
+    """
     return reword_duration(reason)

@@ -1,11 +1,12 @@
-"""Snapshots: capture a state as checksummed, compressed chunks; load or inspect them.
+"""Snapshots: writing the state as compressed chunks with checksums, and loading or inspecting those chunks.
 
-Local files, followers that are behind, and storage all use one format. Each chunk is self-contained: 4 bytes length, 4
-bytes CRC32 (both big-endian, of the compressed body), then the zlib body, `[kind, rows]` in msgpack. The first chunk is
-the header. The last is the end marker, with the number of chunks before it.
+The same format is used for local files, for followers that have fallen behind, and for backups in the storage. Each
+chunk is self-contained. It has a 4-byte length and a 4-byte CRC32 of the compressed body (both big-endian), followed by
+the body: `[kind, rows]` in MessagePack, compressed with zlib. The first chunk is the header. The last chunk is the end
+marker, which contains the number of chunks before it.
 
-Indexes and timers are not written: they follow from the tables. A kind's number is never reused, because old
-snapshots contain it. This module does no I/O.
+Indexes and timers are not written, because they are rebuilt from the tables. The number of a chunk kind is never
+reused, because old snapshots contain it. This module does no I/O.
 """
 
 import struct
@@ -51,7 +52,9 @@ from garbagetruck.cluster.machine.tables import DIGEST_MASK, PlainTable
 
 
 class ChunkKind(IntEnum):
-    """What a chunk holds, unless it holds rows of a table. Then its kind is the table's number."""
+    """The kinds of snapshot chunks that do not contain table rows. A table's chunks use the table's number as their
+    kind.
+    """
 
     HEADER = 0
     EXPIRED_HOLDERS = 11
@@ -64,10 +67,13 @@ class ChunkKind(IntEnum):
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The snapshot's position and the state's scalars. Fields are named, so a later version may add some."""
+    """A snapshot's first chunk, with its position in the log and the state's scalar fields.
+
+    The fields are encoded by name, so a later version can add more.
+    """
 
     format: int
-    """The feature level that its content needs."""
+    """The feature level that a node must support to read this snapshot."""
     cluster_id: str
     incarnation: int
     applied_index: int
@@ -87,19 +93,22 @@ class Header(msgspec.Struct, frozen=True):
     fleet: FleetBrake | None = None
     stories_ms_max: int = 0
     succession: Succession | None = None
-    """If set, another snapshot follows, from which the next incarnation begins: see `restoring`."""
+    """The next incarnation of the cluster, if a restore wrote this snapshot.
+
+    The backup's snapshot then follows this header: see `restoring`.
+    """
     time_notes: tuple[TimeNote, ...] = ()
     history_mib_max: int = HISTORY_MIB_DEFAULT
     keeping: Keeping | None = None
 
 
 SCALARS = frozenset(Header.__struct_fields__) - {"format", "applied_index", "term", "digest", "succession"}
-"""The fields that `State` has under the same names."""
+"""The names of the header fields that are copied to and from the `State` attributes of the same names."""
 
-Row = Any  # a row's type is its chunk's kind; it is checked when decoded
+Row = Any  # The type of a row depends on its chunk's kind, and is checked when the chunk is decoded.
 _TABLES = State().tables()
 NAMES = {each.value: each.name for each in ChunkKind} | {table.number: name.upper() for name, table in _TABLES.items()}
-"""Every kind of chunk."""
+"""The name of every kind of chunk, by its number."""
 assert len(NAMES) == len(ChunkKind) + len(_TABLES), "each kind of chunk has a number of its own"
 ROW_TYPES: dict[int, Any] = {
     ChunkKind.HEADER: Header,
@@ -112,6 +121,7 @@ ROW_TYPES: dict[int, Any] = {
     ChunkKind.END: int,
     **{table.number: table.row_type for table in _TABLES.values()},
 }
+"""The type as which the rows of each kind of chunk are decoded."""
 
 
 # -- Chunks ------------------------------------------------------------------------------------------------------------
@@ -121,7 +131,8 @@ CHUNK_BYTES_MAX = 64 * 1024 * 1024
 COMPRESSION_LEVEL = 1
 PREFIX = struct.Struct(">II")
 
-_NotCompressed: type[Exception] = isal_zlib.error  # type: ignore[assignment]  # its types call the class an instance
+# The type stubs of `isal` wrongly declare this exception class as an instance.
+_DecompressionError: type[Exception] = isal_zlib.error  # type: ignore[assignment]
 _encoder = msgspec.msgpack.Encoder()
 _kind_decoder = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 _row_decoders: dict[int, msgspec.msgpack.Decoder[list[Row]]] = {
@@ -130,6 +141,7 @@ _row_decoders: dict[int, msgspec.msgpack.Decoder[list[Row]]] = {
 
 
 def frame(kind: int, rows: list[Row]) -> bytes:
+    """Encode rows as one compressed chunk, prefixed with its length and checksum."""
     plain = _encoder.encode((int(kind), rows))
     assert len(plain) <= CHUNK_BYTES_MAX, f"{NAMES[kind]}: the log would be cut behind a snapshot that nobody can read"
     body = isal_zlib.compress(plain, COMPRESSION_LEVEL)
@@ -137,7 +149,11 @@ def frame(kind: int, rows: list[Row]) -> bytes:
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, State]:
-    """Load a state. Raises `Unreadable` if it is damaged or cut short, `FormatTooNew` for a later format."""
+    """Load a snapshot, and return its header and state.
+
+    Raises `Unreadable` if the snapshot is damaged or truncated, and `FormatTooNew` if it needs a feature level above
+    `level`.
+    """
     chunks = iter(chunks)
     found = read_one(chunks, level)
     for _ in chunks:
@@ -146,7 +162,10 @@ def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, St
 
 
 def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, State]:
-    """Like `read`, but leave the chunks after the end marker in the iterator."""
+    """Load one snapshot from the iterator, and return its header and state.
+
+    Chunks after its end marker are not read.
+    """
     header = header_in(next(chunks, b""), level)
     state = State()
     load_header(state, header)
@@ -170,19 +189,19 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
 
 
 def require_all(end: list[Row], count: int) -> None:
-    """Raises `Unreadable` unless the end marker counts `count` chunks."""
+    """Raise `Unreadable` unless the rows of the end marker, `end`, state that the snapshot has `count` chunks."""
     if end != [count]:
         raise Unreadable(f"a snapshot of {end} chunks has {count}")
 
 
 def require_digest(state: State, header: Header) -> None:
-    """Raises `Unreadable` unless it is the state that the header was written for."""
+    """Raise `Unreadable` unless the state's digest matches the digest in the snapshot's header."""
     if digest_of(state) != header.digest:
         raise Unreadable("a snapshot's content does not have the digest that its header tells")
 
 
 def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
-    """The header, from the first chunk. Raises `Unreadable` and `FormatTooNew`."""
+    """Decode the header from a snapshot's first chunk. Raises `Unreadable` or `FormatTooNew`."""
     kind, rows = open_chunk(chunk, level)
     if kind != ChunkKind.HEADER:
         raise Unreadable("a snapshot begins with its header")
@@ -193,6 +212,7 @@ def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
 
 
 def open_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
+    """Verify, decompress and decode a chunk, and return its kind and rows. Raises `Unreadable` or `FormatTooNew`."""
     if len(chunk) < PREFIX.size:
         raise Unreadable("a chunk is shorter than its prefix")
     length, checksum = PREFIX.unpack_from(chunk)
@@ -206,15 +226,16 @@ def open_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
             raise Unreadable(f"a chunk is larger than {CHUNK_BYTES_MAX} bytes")
         kind, raw = _kind_decoder.decode(plain)
         if kind == ChunkKind.HEADER:
-            _refuse_newer(raw, level)
+            _require_supported_format(raw, level)
         if kind not in NAMES:
             raise Unreadable(f"a chunk cannot be decoded: there is no kind {kind}")
         return kind, _row_decoders[kind].decode(raw)
-    except (_NotCompressed, msgspec.MsgspecError, ValueError, RecursionError) as error:
+    except (_DecompressionError, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Unreadable(f"a chunk cannot be decoded: {error}") from error
 
 
-def _refuse_newer(raw: msgspec.Raw, level: int) -> None:
+def _require_supported_format(raw: msgspec.Raw, level: int) -> None:
+    """Raise `FormatTooNew` if an encoded header needs a feature level above `level`."""
     for header in msgspec.msgpack.decode(raw, type=list[dict[str, Any]]):
         written = header.get("format")
         if isinstance(written, int) and written > level:
@@ -222,30 +243,40 @@ def _refuse_newer(raw: msgspec.Raw, level: int) -> None:
 
 
 # -- Capturing ---------------------------------------------------------------------------------------------------------
-# A capture reads the state of one applied index in parts, while the machine keeps applying. What is no table is copied
-# at once. In a table, an unread row is set aside at its first change (`TableView`). So a part costs only its rows, and
-# memory grows with the rows that changed before they were read.
+# A capture reads the state as of one applied index, in parts, while the machine keeps applying entries. Data outside
+# the tables is copied immediately. Tables are copy-on-write: `TableView` saves an unread row before its first change.
+# The time to read a part therefore depends only on its rows, and the extra memory on the rows that change while unread.
 
 
 RESOURCES_BYTES_MAX = CHUNK_BYTES_MAX // 4
-"""Bytes of resources in one part. A few hundred of the largest would exceed `CHUNK_BYTES_MAX`, and be unreadable."""
+"""The size in bytes at which a part with encoded resources is split.
+
+Without this limit, a few hundred of the largest resources would exceed `CHUNK_BYTES_MAX`, and make the chunk
+unreadable.
+"""
 HOLDERS_PER_ROW_MAX = 100
-"""A network cut can take a million holders from one namespace."""
+"""The maximum number of holders in one snapshot row. A network outage can leave a million holders missing."""
 
 
 class Part(NamedTuple):
-    """Some rows of a snapshot. They are immutable, so any thread may encode them."""
+    """The rows of one snapshot chunk, before encoding. The rows are immutable, so any thread may encode them."""
 
     kind: int
     rows: list[Row]
 
     def encoded(self) -> bytes:
-        """Encode a chunk. A thousand rows take a millisecond or two, mostly in compression, which frees the GIL."""
+        """Return this part encoded as a chunk.
+
+        A thousand rows take 1 to 2 ms. Most of that time is spent in compression, which releases the GIL.
+        """
         return frame(self.kind, self.rows)
 
 
 class Capture:
-    """A snapshot of the moment of its creation; one at a time for each state. Take all its parts, or call `end`."""
+    """A point-in-time snapshot of the state, which is read in parts while the state keeps changing.
+
+    A state can have only one capture at a time. The caller must either read all parts or call `end`.
+    """
 
     def __init__(self, state: State, applied_index: int, term: int) -> None:
         self._resources = state.resources
@@ -255,42 +286,50 @@ class Capture:
             Part(ChunkKind.HEADER, [header_of(state, applied_index, term)]),
             Part(
                 ChunkKind.EXPIRED_HOLDERS,
-                _holder_rows({name: each.items() for name, each in state.expired_holders.items()}),
+                _split_holders_into_rows({name: each.items() for name, each in state.expired_holders.items()}),
             ),
-            Part(ChunkKind.BRAKE_MISSING, _holder_rows(state.brake_missing)),
-            Part(ChunkKind.RENEWERS, _holder_rows({name: each for name, each in state.renewers.items() if each})),
+            Part(ChunkKind.BRAKE_MISSING, _split_holders_into_rows(state.brake_missing)),
+            Part(
+                ChunkKind.RENEWERS,
+                _split_holders_into_rows({name: each for name, each in state.renewers.items() if each}),
+            ),
             Part(ChunkKind.EVENTS, [each.written() for each in state.events]),
             Part(ChunkKind.FLEET_MISSING, list(state.fleet_missing)),
         )
-        self._small = deque(copied)
+        self._queued_parts = deque(copied)
         self._count = 0
 
     def part(self, rows_max: int = ROWS_PER_CHUNK_MAX) -> Part | None:
-        """The next part, or None after the last. Call it on the loop that applies."""
+        """Return the next part of the snapshot, or None after the last. Call this on the event loop that applies
+        entries.
+        """
         while self._tables:
-            part = self._next(rows_max)
+            part = self._read_next_part(rows_max)
             if part.rows:
                 self._count += 1
                 return part
         return None
 
     def __iter__(self) -> Iterator[bytes]:
-        """The chunks that are left."""
+        """Iterate over the remaining parts, encoded as chunks."""
         return (part.encoded() for part in iter(self.part, None))
 
     def end(self) -> None:
-        """Stop setting rows aside. Needed when the capture is abandoned; harmless otherwise."""
+        """Stop the capture, so that the tables no longer save old rows for it.
+
+        This must be called if the capture is abandoned, and is harmless after the last part.
+        """
         while self._tables:
             self._tables.pop().forget_view()
-        self._small.clear()
+        self._queued_parts.clear()
         self._views.clear()
 
-    def _next(self, rows_max: int) -> Part:
-        """The next part, which may be empty at the end of a kind."""
-        if self._small:
-            part = self._small.popleft()
+    def _read_next_part(self, rows_max: int) -> Part:
+        """Return the next part, which may have no rows if its table or list is exhausted."""
+        if self._queued_parts:
+            part = self._queued_parts.popleft()
             if len(part.rows) > rows_max:
-                self._small.appendleft(Part(part.kind, part.rows[rows_max:]))
+                self._queued_parts.appendleft(Part(part.kind, part.rows[rows_max:]))
             return Part(part.kind, part.rows[:rows_max])
         if not self._views:
             self.end()
@@ -305,13 +344,16 @@ class Capture:
             self._views.popleft()
         if table is self._resources and sum(map(len, rows)) > RESOURCES_BYTES_MAX:
             first, *others = _split_by_bytes(rows)
-            self._small.extend(Part(kind, some) for some in others)
+            self._queued_parts.extend(Part(kind, some) for some in others)
             return Part(kind, first)
         return Part(kind, rows)
 
 
-def _holder_rows(by_namespace: Mapping[str, Iterable[object]]) -> list[Row]:
-    """Split holders into rows. Each namespace gets at least one, because an empty list is part of the state, too."""
+def _split_holders_into_rows(by_namespace: Mapping[str, Iterable[object]]) -> list[Row]:
+    """Split each namespace's holders into rows of at most `HOLDERS_PER_ROW_MAX`.
+
+    Every namespace gets at least one row, because an empty list of holders is also part of the state.
+    """
     rows = []
     for name, each in by_namespace.items():
         holders = list(each)
@@ -321,7 +363,7 @@ def _holder_rows(by_namespace: Mapping[str, Iterable[object]]) -> list[Row]:
 
 
 def _split_by_bytes(rows: list[Row]) -> list[list[Row]]:
-    """Split encoded rows, in order, into lists of at most `RESOURCES_BYTES_MAX` plus one row."""
+    """Split encoded rows into consecutive lists, each no larger than `RESOURCES_BYTES_MAX` plus one row."""
     lists: dict[int, list[Row]] = {}
     for row, bytes_so_far in zip(rows, accumulate(map(len, rows)), strict=True):
         lists.setdefault(bytes_so_far // RESOURCES_BYTES_MAX, []).append(row)
@@ -329,7 +371,7 @@ def _split_by_bytes(rows: list[Row]) -> list[list[Row]]:
 
 
 def write(state: State, applied_index: int, term: int) -> Iterator[bytes]:
-    """Yield a snapshot's chunks. The state may change meanwhile. Call `close` to stop early."""
+    """Yield the chunks of a snapshot. The state may change between chunks. Close the generator to stop early."""
     capture = Capture(state, applied_index, term)
     try:
         yield from capture
@@ -338,6 +380,7 @@ def write(state: State, applied_index: int, term: int) -> Iterator[bytes]:
 
 
 def header_of(state: State, applied_index: int, term: int) -> Header:
+    """Build the snapshot header for the current state."""
     scalars = {name: getattr(state, name) for name in SCALARS}
     return Header(format=state.level_used, applied_index=applied_index, term=term, digest=digest_of(state), **scalars)
 
@@ -346,13 +389,15 @@ def header_of(state: State, applied_index: int, term: int) -> Header:
 
 
 class _OutlineOfCleanup(msgspec.Struct, array_like=True, gc=False):
+    """A `CleanupSpec` of which only the target is decoded."""
+
     handler: msgspec.Raw
     parameters: msgspec.Raw
     target: str
 
 
 class _Outline(msgspec.Struct, array_like=True, gc=False):
-    """The leading fields of a `Resource`, which suffice to index a live one. They decode in half the time."""
+    """The first fields of a `Resource`, which are enough to index a live resource, and decode in half the time."""
 
     namespace: str
     name: str
@@ -363,38 +408,47 @@ class _Outline(msgspec.Struct, array_like=True, gc=False):
 
 
 _SHORTEST_WITH_STEPS = b"\xdc" + (Resource.__struct_fields__.index("steps") + 1).to_bytes(2)
-"""How MessagePack begins a row that ends with `steps`. A longer row sorts after it, and a shorter one before."""
+"""The MessagePack array header of an encoded resource whose last field is `steps`.
+
+Comparing a row with these bytes shows whether it has that field: rows with at least as many fields sort after them, and
+shorter rows sort before.
+"""
 _decode_outline = msgspec.msgpack.Decoder(_Outline).decode
 _decode_resource = msgspec.msgpack.Decoder(Resource).decode
 
 
 def load_header(state: State, header: Header) -> None:
+    """Copy the feature level and the scalar fields from a snapshot's header into the state."""
     state.use_level(header.format)
     for name in SCALARS:
         setattr(state, name, getattr(header, name))
 
 
 class Loader:
-    """Puts rows into the tables and indexes of one state. Records share equal strings.
+    """Loads snapshot rows into a state's tables and indexes, and interns equal strings to save memory.
 
-    The rows are untrusted: do not rely on the state before its digest is checked.
+    The rows are untrusted, so do not use the state until its digest has been verified.
     """
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._tables = {table.number: table for table in state.tables().values()}
         self._texts: dict[str, str] = {}
-        """Interned names of namespaces, holders and sessions."""
+        """The interned namespace names, holder names and session ids."""
         self._lease_chunks: deque[tuple[Sequence[int], Sequence[str]]] = deque()
-        """Each lease chunk's tokens and resource names, so that a resource can share both objects with its first lease.
-        A chunk is dropped once the loaded resources have passed it.
+        """The tokens and resource names of each loaded chunk of leases.
+
+        A resource reuses the token and name objects of its first lease, which saves memory. A chunk's entry is dropped
+        once the loaded resources have higher generations than all of its tokens.
         """
 
     def load(self, kind: int, rows: list[Row]) -> None:
-        """Put one chunk's rows into their table. Raises `Unreadable` for misplaced or inconsistent rows."""
+        """Load one chunk's rows into their table. Raises `Unreadable` if the chunk is misplaced or its rows are
+        inconsistent.
+        """
         state = self.state
         table = self._tables.get(kind)
-        special: dict[int, Callable[[list[Row]], None]] = {
+        custom_loaders: dict[int, Callable[[list[Row]], None]] = {
             state.leases.number: self._load_leases,
             state.sessions.number: self._load_sessions,
             state.resources.number: self._load_resources,
@@ -409,22 +463,22 @@ class Loader:
             ChunkKind.RENEWERS: self._load_renewers,
             ChunkKind.FLEET_MISSING: lambda missing: state.fleet_missing.update(dict.fromkeys(missing)),
         }
-        if kind not in special and table is None:
+        if kind not in custom_loaders and table is None:
             raise Unreadable(f"a second {NAMES[kind]} chunk")
         if not rows:
             raise Unreadable(f"a {NAMES[kind]} chunk without rows")
-        if kind not in special:
+        if kind not in custom_loaders:
             assert isinstance(table, PlainTable), "a table of another class has a loader of its own"
             for row in rows:
                 table.put(table.key_of(row), row)
             return
         try:
-            special[kind](rows)
+            custom_loaders[kind](rows)
         except ValueError as error:
             raise Unreadable(f"a snapshot contradicts itself: {error}") from error
 
     def finish(self) -> None:
-        """Finish after the last row. Raises `Unreadable` for duplicate targets or requests."""
+        """Complete the indexes after the last chunk. Raises `Unreadable` if a target or request appears twice."""
         try:
             self.state.targets.settle()
             self.state.requests.settle()
@@ -435,45 +489,49 @@ class Loader:
 
     def _load_leases(self, rows: list[Lease]) -> None:
         leases = self.state.leases
-        share = self._texts.setdefault
+        intern = self._texts.setdefault
         tokens = [row.token for row in rows]
         _check_rising(leases.last(), tokens)
+        # Modifying the frozen rows is safe, because nothing else refers to them yet.
         for row in rows:
-            force_setattr(row, "namespace", share(row.namespace, row.namespace))  # the row is not shared yet
-            force_setattr(row, "holder", share(row.holder, row.holder))
+            force_setattr(row, "namespace", intern(row.namespace, row.namespace))
+            force_setattr(row, "holder", intern(row.holder, row.holder))
             if row.session_id:
-                force_setattr(row, "session_id", share(row.session_id, row.session_id))
-        _share_times(rows)
+                force_setattr(row, "session_id", intern(row.session_id, row.session_id))
+        _intern_lease_times(rows)
         leases.fill([row.id for row in rows], tokens, rows)
         self._lease_chunks.append((tokens, [row.resource for row in rows]))
         _index_leases(self.state, rows)
 
     def _load_sessions(self, rows: list[Session]) -> None:
         sessions = self.state.sessions
-        share = self._texts.setdefault
+        intern = self._texts.setdefault
         tokens = [row.token for row in rows]
         _check_rising(sessions.last(), tokens)
         for row in rows:
-            force_setattr(row, "namespace", share(row.namespace, row.namespace))
-            force_setattr(row, "holder", share(row.holder, row.holder))
-        sessions.fill([share(row.id, row.id) for row in rows], tokens, rows)
+            force_setattr(row, "namespace", intern(row.namespace, row.namespace))
+            force_setattr(row, "holder", intern(row.holder, row.holder))
+        sessions.fill([intern(row.id, row.id) for row in rows], tokens, rows)
         for row in rows:
             self.state.index_session(row)
 
     def _load_resources(self, rows: list[msgspec.Raw]) -> None:
-        """The rows stay encoded: the table holds the same bytes as a snapshot."""
+        """Load and index a chunk of resources. The rows stay encoded, because the table stores the same bytes as a
+        snapshot.
+        """
         state = self.state
-        share = self._texts.setdefault
+        intern = self._texts.setdefault
         encoded = [bytes(row) for row in rows]
-        outlines, others = _outlined(encoded)
+        outlines, others = _decode_resource_rows(encoded)
         generations = [each.generation for each in outlines]
         _check_rising(state.resources.last(), generations)
-        names, numbers = self._known_between(generations)
-        keys = [(share(each.namespace, each.namespace), names.get(each.name, each.name)) for each in outlines]
+        names, numbers = self._build_intern_maps(generations)
+        keys = [(intern(each.namespace, each.namespace), names.get(each.name, each.name)) for each in outlines]
         generations = [numbers.get(each, each) for each in generations]
         state.resources.fill(keys, generations, encoded)
         owned = [(each.cleanup.target, each.generation) for each in outlines if each.cleanup is not None]
-        owned += [(step.target, each.generation) for each in others for step in each.cleanups if step != each.cleanup]
+        for resource in others:
+            owned += [(step.target, resource.generation) for step in resource.cleanups if step != resource.cleanup]
         state.targets.fill(owned)
         live: dict[str, list[int]] = defaultdict(list)
         for each, generation in zip(outlines, generations, strict=True):
@@ -483,11 +541,14 @@ class Loader:
         for resource in others:
             state.schedule_hold(resource)
 
-    def _known_between(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
-        """Interning maps of the resource names and tokens of the leases in this range."""
+    def _build_intern_maps(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
+        """Return maps that intern the resource names and tokens of the loaded leases in this range of generations."""
         names = dict[str, str]()
         numbers = dict[int, int]()
-        while self._lease_chunks and self._lease_chunks[0][0][-1] < generations[0]:
+        while self._lease_chunks:
+            oldest_tokens, _ = self._lease_chunks[0]
+            if oldest_tokens[-1] >= generations[0]:
+                break
             self._lease_chunks.popleft()
         for tokens, resources in self._lease_chunks:
             if tokens[0] > generations[-1]:
@@ -497,21 +558,22 @@ class Loader:
         return names, numbers
 
     def _load_ended_leases(self, rows: list[EndedLease]) -> None:
-        share = self._texts.setdefault
+        intern = self._texts.setdefault
         for row in rows:
-            force_setattr(row, "namespace", share(row.namespace, row.namespace))
-            force_setattr(row, "holder", share(row.holder, row.holder))
+            force_setattr(row, "namespace", intern(row.namespace, row.namespace))
+            force_setattr(row, "holder", intern(row.holder, row.holder))
             self.state.ended_leases.put(row.id, row)
 
     def _load_deletions(self, rows: list[Tombstone]) -> None:
-        """Runs after the tombstones, so that both tables can share their equal rows."""
+        """Load a chunk of deletions, reusing the equal record objects of the tombstones, which were loaded earlier."""
         _check_rising(self.state.deletions.last(), [row.number for row in rows])
         for row in rows:
             known = self.state.tombstones.get((row.namespace, row.name))
-            self.state.deletions.put(row.number, known if known is not None and known == row else row)
+            shared = known if known is not None and known == row else row
+            self.state.deletions.put(row.number, shared)
 
     def _load_embargoes(self, rows: list[Embargo]) -> None:
-        """Runs after the resources, which come earlier in a snapshot."""
+        """Load a chunk of embargoes, and schedule their timers. The resources must already be loaded."""
         state = self.state
         for row in rows:
             key = (row.namespace, row.name)
@@ -531,13 +593,13 @@ class Loader:
             self.state.brake_missing.setdefault(name, {}).update(dict.fromkeys(missing))
 
     def _load_renewers(self, rows: list[tuple[str, list[str]]]) -> None:
-        """They come before the leases, whose loader counts those that hold one."""
+        """Load the holders that are known to renew. They must be loaded before the leases, whose loader counts them."""
         for name, renewers in rows:
             self.state.renewers.setdefault(name, {}).update(dict.fromkeys(renewers))
 
 
-def _share_times(leases: Sequence[Lease]) -> None:
-    """Let neighbouring leases share equal integers, which take 32 bytes each."""
+def _intern_lease_times(leases: Sequence[Lease]) -> None:
+    """Make consecutive leases share the integer objects of equal TTLs and times, which saves 32 bytes for each."""
     ttl_ms = deadline_ms = created_ms = 0
     for lease in leases:
         if lease.ttl_ms != ttl_ms:
@@ -552,7 +614,9 @@ def _share_times(leases: Sequence[Lease]) -> None:
 
 
 def _index_leases(state: State, leases: Sequence[Lease]) -> None:
-    """Bulk indexing as in `State.add_lease`, with one lookup for each holder, session and deadline."""
+    """Add many leases to the indexes that `State.add_lease` maintains, with one lookup per holder, session and
+    deadline.
+    """
     by_holder: dict[HolderKey, list[str]] = {}
     by_session: dict[str, list[str]] = {}
     by_deadline: dict[tuple[str, int], list[TimerKey]] = {}
@@ -578,8 +642,11 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
         state.timers.schedule_all(deadline_ms + 1, TimerKind.LEASE, keys, namespace)
 
 
-def _outlined(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
-    """Decode an outline of every row, and the whole record of each resource that is not live or has later fields."""
+def _decode_resource_rows(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
+    """Return the first fields of every encoded resource, and the full records of the resources that need more to index.
+
+    A resource is decoded in full if it is not live, or if its row is long enough to include `steps`.
+    """
     try:
         outlines = [_decode_outline(row) for row in rows]
         others = [
@@ -595,37 +662,47 @@ def _outlined(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
 
 
 def _check_rising(last: int, numbers: list[int]) -> None:
-    """Check the order, which the digest cannot: it is a sum."""
-    if numbers and (numbers[0] <= last or any(map(ge, numbers, islice(numbers, 1, None)))):
+    """Raise `Unreadable` unless `numbers` are strictly increasing and above `last`.
+
+    The digest cannot detect rows in the wrong order, because it is a sum.
+    """
+    if not numbers:
+        return
+    successors = islice(numbers, 1, None)
+    if numbers[0] <= last or any(map(ge, numbers, successors)):
         raise Unreadable("a snapshot's rows are not in the order of their creation")
 
 
 # -- Inspecting --------------------------------------------------------------------------------------------------------
-# An inspection holds one chunk in memory at a time. It counts the rows, finds the longest TTL, and checks the digest,
-# which is a sum over rows. Only loading finds conflicts between chunks, such as two resources of one name.
+# An inspection keeps only one chunk of table rows in memory at a time. It counts the rows, finds the longest TTLs, and
+# verifies the digest, which is a sum over the rows. It cannot detect conflicts between chunks, such as two resources
+# with the same name: only a full load does that.
 
-BESIDE_TABLES = frozenset(
+NON_TABLE_KINDS = frozenset(
     {ChunkKind.EVENTS, ChunkKind.EXPIRED_HOLDERS, ChunkKind.BRAKE_MISSING, ChunkKind.FLEET_MISSING, ChunkKind.RENEWERS}
 )
-"""Kinds that stay in memory until the end, because they are not summed row by row."""
+"""The kinds of chunks that an inspection keeps in memory until the end, because the digest does not sum their rows."""
 
 
 class Inspection:
-    """Call `add` for each chunk, then `finish`. The results are unverified until then."""
+    """Verifies a snapshot and counts its contents, without loading the whole state into memory.
+
+    Call `add` for each chunk, and then `finish`. The results are not verified until `finish` returns.
+    """
 
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
-        """`level` is the highest feature level whose content is read."""
+        """Create an inspection that accepts snapshots up to the feature level `level`."""
         self._level = level
         self._rest = State()
-        """The state without its tables."""
+        """A state with the snapshot's scalars and other non-table data. Its tables stay empty."""
         self._header: Header | None = None
         self._sum = 0
         self._seen = 0
         self._is_over = False
         self.holds = Holdings()
-        """Counts over the chunks added so far."""
+        """The counts of leases, resources and other records in the chunks that were added so far."""
         self.longest_ttls: dict[str, int] = {}
-        """The `quarantine.longest` of the chunks added so far."""
+        """The longest TTL per namespace in the chunks added so far, which determines the wait after a restore."""
 
     @property
     def header(self) -> Header:
@@ -633,7 +710,9 @@ class Inspection:
         return self._header
 
     def add(self, chunk: bytes) -> None:
-        """Raises `Unreadable` and `FormatTooNew`."""
+        """Inspect the next chunk. Raises `Unreadable` if it is damaged, or `FormatTooNew` if its feature level is too
+        high.
+        """
         if self._is_over:
             raise Unreadable("a snapshot goes on after its end marker")
         if self._header is None:
@@ -641,36 +720,40 @@ class Inspection:
             load_header(self._rest, self._header)
             _without_timers(self._rest)
         else:
-            self._look_into(*open_chunk(chunk, self._level))
+            self._inspect_rows(*open_chunk(chunk, self._level))
         self._seen += 1
 
     def finish(self) -> None:
-        """Verify the whole. Raises `Unreadable`."""
+        """Verify that the snapshot is complete and matches its digest. Raises `Unreadable` if it does not."""
         if not self._is_over:
             raise Unreadable("a snapshot is cut short")
         self._rest.digest.total = self._sum
         require_digest(self._rest, self.header)
 
-    def _look_into(self, kind: int, rows: list[Row]) -> None:
+    def _inspect_rows(self, kind: int, rows: list[Row]) -> None:
         if kind == ChunkKind.END:
             require_all(rows, self._seen)
             self._is_over = True
-        elif kind in BESIDE_TABLES:
+        elif kind in NON_TABLE_KINDS:
             Loader(self._rest).load(kind, rows)
         else:
             state = State()
             state.clock_ms = self.header.clock_ms
             Loader(state).load(kind, rows)
-            self._count(_without_timers(state))
+            self._add_to_totals(_without_timers(state))
 
-    def _count(self, state: State) -> None:
-        """`state` has the rows of one chunk."""
+    def _add_to_totals(self, state: State) -> None:
+        """Add the digest, TTLs and counts of `state`, which contains the rows of a single chunk, to the running
+        totals.
+        """
         self._sum = (self._sum + state.digest.value) & DIGEST_MASK
         self.longest_ttls = quarantine.longest(chain(self.longest_ttls.items(), quarantine.ttls_in(state)))
         self.holds = Holdings(*map(add, self.holds, Queries(state).holdings()))
 
 
 def _without_timers(state: State) -> State:
-    """Break the state's reference cycle through its timers, so that it is freed without Python's collector."""
+    """Delete the state's timers and return the state. This breaks a reference cycle, so the state is freed without the
+    GC.
+    """
     del state.timers
     return state

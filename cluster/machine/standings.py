@@ -1,7 +1,7 @@
-"""Whether the cluster tracks or keeps a target, for `scan` and `use`. It changes nothing.
+"""Read-only lookups of whether the cluster tracks or keeps a target. `scan` and `use` rely on them.
 
-Invariant: a target that overlaps an owned or a remembered one, in any namespace, is never `UNTRACKED`. A collision of
-hashes errs the same way.
+Invariant: a target is never reported as `UNTRACKED` if it overlaps a target that is owned by a resource or kept, in any
+namespace. A hash collision can only make an untracked target appear tracked or kept, which is the safe error.
 """
 
 from collections.abc import Iterable
@@ -17,18 +17,23 @@ from garbagetruck.cluster.machine.state import State
 
 
 class Standing(Enum):
+    """The status of a target: unknown to the cluster, tracked by a resource, or kept permanently."""
+
     UNTRACKED = auto()
     TRACKED = auto()
     KEPT = auto()
 
 
 def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
-    """The standing of each target. The cost follows their depth, not the size of the state."""
+    """Return for each cleanup whether its target is tracked, kept or untracked.
+
+    The cost depends on the depth of the targets' paths, and not on the size of the state.
+    """
     owned = state.targets
     has_keeps = bool(state.keeps.rows)
-    is_kept = cache(partial(keeps.is_kept, state))  # neighbours share their folders
+    is_kept = cache(partial(keeps.is_kept, state))  # Many targets have the same parent folders.
 
-    def standing(cleanup: CleanupSpec) -> Standing:
+    def classify_target(cleanup: CleanupSpec) -> Standing:
         target = cleanup.target
         if owned.owner(target) is not None or owned.overlap(target) is not None:
             return Standing.TRACKED
@@ -38,39 +43,45 @@ def standings(state: State, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
             return Standing.KEPT
         return Standing.UNTRACKED
 
-    return [standing(each) for each in cleanups]
+    return [classify_target(each) for each in cleanups]
 
 
 class Ownership(NamedTuple):
-    """What a program has to know before it uses the thing at a target."""
+    """The ownership and status of a target, which a program must check before it uses the thing at that target."""
 
     owner: Resource | None = None
-    """The resource whose cleanup would delete it."""
+    """The resource whose cleanup would delete the target, if there is one."""
     is_part: bool = False
-    """That cleanup names a folder above it."""
+    """True if the owner's cleanup deletes a folder that contains the target, rather than the target itself."""
     is_going: bool = False
-    """A cleanup has touched it, or still may."""
+    """True if a cleanup may already have deleted some of the target, or a delayed delete request may still reach it."""
     is_kept: bool = False
-    """It is kept, or lies in a kept folder. An owner of a folder above it then waits until that is taken back.
+    """True if the target is kept, or is inside a kept folder.
 
-    A folder's keep says nothing of a drawn name within it, whose own lease may have been lost.
+    A resource that owns a folder above the kept target is not cleaned until the keep is undone. A kept folder does not
+    count for a temporary thing with a generated name inside it, because that thing's own lease may have been lost.
     """
     contains_owned: bool = False
+    """True if the target has no owner, but is a folder that contains the target of some resource."""
 
 
 def ownership(state: State, target: str) -> Ownership:
+    """Return which resource owns a target, and whether the target is kept or being deleted."""
     overlap = state.targets.overlap(target)
-    owned = overlap.container if overlap and overlap.owner is not None else target
-    around = (target, *containers(target))
-    if (generation := state.targets.owner(owned)) is not None:
+    owned_target = overlap.container if overlap and overlap.owner is not None else target
+    target_and_parents = (target, *containers(target))
+    generation = state.targets.owner(owned_target)
+    if generation is not None:
         owner = state.resources.of_generation(generation)
-        if owned in keeps.kept_targets(state, owner):
+        if owned_target in keeps.kept_targets(state, owner):
             return Ownership(is_kept=True)
-        is_kept = any(keeps.stays_kept(state, owner, each) for each in around if len(each) > len(owned))
-        return Ownership(owner, is_part=owned != target, is_going=not owner.is_intact, is_kept=is_kept)
-    drawn_to = max((each.end() for each in DRAWN_NAME.finditer(target)), default=0)
+        below_owned = (each for each in target_and_parents if len(each) > len(owned_target))
+        is_kept = any(keeps.stays_kept(state, owner, each) for each in below_owned)
+        return Ownership(owner, is_part=owned_target != target, is_going=not owner.is_intact, is_kept=is_kept)
+    # Kept folders above the last generated name in the path are ignored: see `Ownership.is_kept`.
+    generated_name_end = max((each.end() for each in DRAWN_NAME.finditer(target)), default=0)
     return Ownership(
-        is_going=any(state.embargoes.targets.owner(each) is not None for each in around),
-        is_kept=any(keeps.is_kept(state, each) for each in around if len(each) >= drawn_to),
+        is_going=any(state.embargoes.targets.owner(each) is not None for each in target_and_parents),
+        is_kept=any(keeps.is_kept(state, each) for each in target_and_parents if len(each) >= generated_name_end),
         contains_owned=overlap is not None,
     )

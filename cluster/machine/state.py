@@ -1,7 +1,8 @@
-"""The replicated state: tables, counters, the indexes derived from them, and the digest.
+"""The replicated state: its tables and counters, the indexes that are derived from them, and its digest.
 
-Leases, sessions and resources are added and removed through methods here, so that indexes and timers follow. The
-methods decide nothing: `leases`, `resources`, `cleanups` and their neighbours do.
+Leases, sessions and resources must be added and removed through the methods of `State`, which keep the indexes and
+timers up to date. These methods enforce no rules: the rules are in `leases`, `resources`, `cleanups` and the other
+modules of this package.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -115,9 +116,9 @@ from garbagetruck.cluster.machine.tables import (
 )
 
 EVENTS_PER_CHRONICLE_MAX = 24
-"""The oldest events go first."""
+"""The maximum number of events in a resource's stored history (its chronicle). The oldest events are dropped first."""
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 _LEASE = TimerKind.LEASE
 _CLEANUP_DUE = TimerKind.CLEANUP_DUE
 _CLAIM = TimerKind.CLAIM
@@ -132,14 +133,16 @@ _resource_key: Callable[[object], ResourceKey] = attrgetter("namespace", "name")
 
 
 class EmbargoTable(Table[ResourceKey, Embargo]):
-    """The embargoes, with indexes of their targets and of the names whose resource is gone."""
+    """The table of embargoes, with indexes of their targets and of the embargoed names whose resource has been
+    removed.
+    """
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Embargo, _resource_key)
         self.targets = TargetIndex()
-        """Holds `until_ms` in place of an owner."""
-        self._outliving: dict[str, set[str]] = {}
-        """Namespace -> names whose resource is gone."""
+        """An index of the embargoed targets. It stores each embargo's `until_ms` as the target's "owner"."""
+        self._removed_names: dict[str, set[str]] = {}
+        """For each namespace, the embargoed names whose resource has been removed."""
 
     @override
     def put(self, key: ResourceKey, record: Embargo) -> None:
@@ -154,59 +157,67 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
         record = super().pop(key)
         for target in record.targets:
             self.targets.free(target)
-        self._outliving.get(record.namespace, set()).discard(record.name)
+        self._removed_names.get(record.namespace, set()).discard(record.name)
         return record
 
     def outlive(self, namespace: str, name: str) -> None:
-        """Record that a resource was removed. Its embargo, if any, stays."""
+        """Record that a resource was removed while its name is under embargo. Do nothing if the name has no embargo."""
         if (namespace, name) in self.rows:
-            self._outliving.setdefault(namespace, set()).add(name)
+            self._removed_names.setdefault(namespace, set()).add(name)
 
     def outliving(self, namespace: str) -> int:
-        """How many names of a namespace have an embargo but no resource."""
-        return len(self._outliving.get(namespace, ()))
+        """Return the number of names in a namespace that are under embargo but no longer have a resource."""
+        return len(self._removed_names.get(namespace, ()))
 
 
 class AnswerTable(Table[ResourceKey, HandlerAnswer]):
-    """The answers, counted by kind and by the hour in which they began: there may be a million."""
+    """The handlers' latest responses about unfinished cleanups, such as "not yet" or "accepted".
+
+    The table may have a million rows, so it maintains counts by kind of response and by the hour in which the response
+    was first given.
+    """
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, HandlerAnswer, _resource_key)
-        self._since: dict[tuple[AnswerKind, int], int] = {}
+        self._counts_by_kind_and_hour: dict[tuple[AnswerKind, int], int] = {}
         self.locked: set[ResourceKey] = set()
+        """The resources whose cleanup is postponed because a `with` block still has a lock on the file."""
 
     def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
-        """How many there are of a kind; with `before_ms` only those that began before that hour."""
-        hours = ((hour, number) for (each, hour), number in self._since.items() if each is kind)
+        """Return the number of responses of one kind. With `before_ms`, count only those first given before that time's
+        hour.
+        """
+        hours = ((hour, number) for (each, hour), number in self._counts_by_kind_and_hour.items() if each is kind)
         return sum(number for hour, number in hours if before_ms is None or hour < before_ms // HOUR_MS)
 
     @override
     def put(self, key: ResourceKey, record: HandlerAnswer) -> None:
         old = self.get(key)
         if old is not None:
-            self._tally(old, -1)
-        self._tally(record, 1)
+            self._update_counts(old, -1)
+        self._update_counts(record, 1)
         super().put(key, record)
 
     @override
     def pop(self, key: ResourceKey) -> HandlerAnswer:
         record = super().pop(key)
-        self._tally(record, -1)
+        self._update_counts(record, -1)
         return record
 
-    def _tally(self, record: HandlerAnswer, change: int) -> None:
+    def _update_counts(self, record: HandlerAnswer, change: int) -> None:
+        """Update the counts and `locked` for a record that is added (`change` is 1) or removed (`change` is -1)."""
         if record.is_locked:
-            self.locked ^= {_resource_key(record)}
-        of = (record.kind, record.since_ms // HOUR_MS)
-        number = self._since.get(of, 0) + change
+            self.locked ^= {_resource_key(record)}  # This adds the key of a new record, and removes that of an old one.
+        bucket = (record.kind, record.since_ms // HOUR_MS)
+        number = self._counts_by_kind_and_hour.get(bucket, 0) + change
         if number:
-            self._since[of] = number
+            self._counts_by_kind_and_hour[bucket] = number
         else:
-            del self._since[of]
+            del self._counts_by_kind_and_hour[bucket]
 
 
 class MarkTable(Table[ResourceKey, Marked]):
-    """Some of the resources, counted by namespace."""
+    """A set of marked resources, with a count for each namespace."""
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Marked, _resource_key)
@@ -214,7 +225,8 @@ class MarkTable(Table[ResourceKey, Marked]):
 
     @override
     def put(self, key: ResourceKey, record: Marked) -> None:
-        self.counts[record.namespace] += key not in self.rows
+        if key not in self.rows:
+            self.counts[record.namespace] += 1
         super().put(key, record)
 
     @override
@@ -224,12 +236,12 @@ class MarkTable(Table[ResourceKey, Marked]):
 
 
 class DrainingTable(Table[str, EndedSession]):
-    """Sessions that are over, whose leases are still to be ended, a bounded number a batch."""
+    """The ended sessions that still have leases. The sweep ends a limited number of those leases in each batch."""
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, EndedSession, _id)
         self.ids: Multimap[str, str] = Multimap()
-        """By namespace, the oldest first."""
+        """The session ids of each namespace, oldest first."""
 
     @override
     def put(self, key: str, record: EndedSession) -> None:
@@ -242,18 +254,21 @@ class DrainingTable(Table[str, EndedSession]):
         return super().pop(key)
 
     def oldest(self, namespace: str) -> EndedSession | None:
-        """The first of a namespace; of all if it is empty."""
+        """Return the namespace's oldest ended session that still has leases, or None. `""` means all namespaces."""
         ids = self.ids.values(namespace) if namespace else iter(self.rows)
         return self.rows.get(next(ids, ""))
 
 
 class OverdueTable(Table[str, Overdue]):
-    """The overdue sessions, with their holders."""
+    """The sessions whose heartbeats are overdue but that have not expired yet, with a count for each holder."""
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Overdue, _id)
         self.holders: dict[str, Counter[str]] = {}
-        """Namespace -> holder -> how many of its sessions are overdue, and not idle; never 0."""
+        """The number of overdue sessions by namespace and holder, not counting idle sessions.
+
+        Counts of 0 are removed.
+        """
 
     @override
     def put(self, key: str, record: Overdue) -> None:
@@ -276,14 +291,20 @@ class OverdueTable(Table[str, Overdue]):
 
 
 IDLE_RENEWERS_MAX = 10_000
-"""Holders without a renewed lease that a namespace remembers as renewing, plus one for each other. At the limit, the
-older ones are forgotten until they renew again."""
+"""The base limit on how many holders without a renewed lease a namespace remembers in `State.renewers`.
+
+The limit grows by one for each remembered holder that does have a renewed lease. At the limit, the older idle holders
+are forgotten until they renew again.
+"""
 ARRIVALS_MAX = 10_000
-"""At the limit, the oldest is forgotten, and is no newcomer for the brakes any more."""
+"""The maximum number of holders whose arrival time is remembered.
+
+At the limit, the oldest arrival is dropped, and the brakes no longer count that holder as new.
+"""
 
 
 class State:
-    """Everything that a snapshot carries, plus what follows from it."""
+    """The whole replicated state: everything that a snapshot contains, and the indexes that are derived from it."""
 
     cluster_id: str = ""
     incarnation: int = 0
@@ -295,57 +316,72 @@ class State:
     cleanups_pause_reason: str = ""
     leader: str = ""
     incarnation_id: str = ""
-    """Random for each incarnation; empty until it is needed."""
+    """A random id for the cluster's current incarnation, which each restore replaces.
+
+    Empty until it is first needed.
+    """
     quarantine: Quarantine | None = None
-    """Set by a restore; None in a cluster that never had one."""
+    """The wait that cleanups must observe after a restore. None if the cluster has never been restored."""
     fleet: FleetBrake | None = None
-    """The fleet's brake; None as long as not every member can read it."""
+    """The cluster-wide brake, which covers all namespaces. None until every member supports it."""
     stories_ms_max: int = 0
-    """How long ended things are remembered; 0: as long as there is room. See `sweep`."""
+    """The maximum age of history records, such as ended leases. 0 means that only size limits apply. See `sweep`."""
     history_mib_max: int = HISTORY_MIB_DEFAULT
-    """How much room they have. It is not in `Bounds`, whose fields all feature levels share."""
+    """The memory budget of the history tables. It is not in `Bounds`, because all feature levels share those fields."""
     skipped: tuple[tuple[int, int], ...] = ()
-    """(index, checksum) of the last entries that were not applied by order of an operator."""
+    """The (index, checksum) pairs of the latest log entries that were skipped on an operator's order."""
     time_notes: tuple[TimeNote, ...] = ()
-    """By rising cluster time."""
+    """The recorded pairs of cluster time and wall-clock time, sorted by cluster time."""
     keeping: Keeping | None = None
-    """None until a budget for the memory of keeps is set."""
+    """The memory budget and statistics of the table of keeps. None until a budget is set."""
 
     def __init__(self) -> None:
         self.bounds = Bounds()
         self.features = features.at(features.LEVEL_OLDEST)
-        """What the highest feature level that was ever applied can do. A reader of this state needs that level."""
+        """The features of the highest feature level applied so far.
+
+        A node must support that level to read this state.
+        """
         self.digest = DigestSum()
         self._declare_tables(self.digest)
         self._declare_later_tables(self.digest)
         self.expired_holders: dict[str, dict[str, int]] = {}
-        """Namespace -> holder -> when it last lost a lease by expiry, oldest first: the brake's memory."""
+        """The time of each holder's latest lease expiry, by namespace and holder, oldest first.
+
+        The brakes read this.
+        """
         self.brake_missing: dict[str, dict[str, None]] = {}
-        """Namespace -> holders that an engaged brake waits for."""
+        """For each namespace with an engaged brake, the missing holders that the brake is waiting for."""
         self.fleet_missing: dict[HolderKey, None] = {}
-        """Holders that the fleet's brake waits for while it is engaged."""
+        """The missing holders that the cluster-wide brake is waiting for while it is engaged."""
         self.renewers: dict[str, dict[str, None]] = {}
-        """Namespace -> holders that have had a session, renewed a lease, or said that they will."""
+        """For each namespace, the holders that have had a session, have renewed a lease, or have promised to renew
+        one.
+        """
         self.events: deque[Event] = deque()
         self.endings: list[Ending] = []
-        """Of the entry that is being applied. They leave with its result, and are never stored."""
+        """The records of the cleanups that ended in the current log entry.
+
+        They are returned with the entry's result, and are not part of the replicated state.
+        """
         self._make_indexes()
 
     def _declare_tables(self, digest: DigestSum) -> None:
-        """FORMAT: each table with its number, its rows and their key. The digest and snapshots follow from this.
+        """FORMAT: declare each table with its number, row type and key. These determine the digest and the snapshot
+        format.
 
-        Snapshots hold the tables in this order, and `snapshot.Loader` relies on it.
+        Snapshots contain the tables in this order, and `snapshot.Loader` relies on that.
         """
         self.members = Table(digest, 1, MemberRecord, _id)
         self.namespaces = Table(digest, 2, Namespace, lambda each: each.name)
         self.breakers = Table(digest, 20, Breaker, lambda each: each.handler)
-        """The open ones."""
+        """The circuit breakers that are currently open, by handler."""
         self.cleaned = TallyTable(digest, 81, Cleaned, _namespace)
         self.pending_verdicts = Table(digest, 22, PendingVerdict, _resource_key)
-        """Verdicts on cleanups that are still claimed."""
+        """Operators' decisions on claimed cleanups, which take effect when the claim ends."""
         self.late_attempts = Table(digest, 23, LateAttempt, _resource_key)
         self.kept = Table(digest, 24, Kept, _resource_key)
-        """Resources that became permanent, and are still leased or held."""
+        """The resources that were made permanent, but still have leases or holds."""
         self.sessions = DeadlineTable(digest, 4, Session, _id)
         self.leases = DeadlineTable(digest, 3, Lease, _id)
         self.resources = ResourceTable(digest, 5)
@@ -353,22 +389,30 @@ class State:
         self.ended_sessions = Table(digest, 7, EndedSession, _id)
         self.tombstones = LargeHistoryTable(digest, 8, Tombstone, _resource_key)
         self.deletions = DeletionTable(digest, 82, Tombstone, lambda each: each.number)
-        """The tombstones by number, also those whose name has been used again."""
+        """The records of cleaned resources by number.
+
+        Unlike in `tombstones`, a record stays when its name is reused.
+        """
         self.requests = RequestTable(digest, 9)
         self.draining = DrainingTable(digest, 10)
         self.digest_notes = Table(digest, 14, DigestNote, lambda each: each.index, salt=11)
-        """The last few, by rising index."""
+        """The last few digests that were recorded for comparison between nodes, sorted by log index."""
         self.chronicles = LargeHistoryTable(digest, 15, Chronicle, _resource_key, salt=12)
-        """In order of creation; once stories are bounded by age, in order of their last events."""
+        """The notable events of each resource, which `explain` shows.
+
+        Rows are in order of creation. Once `stories_ms_max` is set, they are in order of their latest event.
+        """
         self.embargoes = EmbargoTable(digest, 30)
         self.answers = AnswerTable(digest, 80)
         self.lockouts = Table(digest, 83, Lockout, lambda each: each.key)
         self.retimings = Table(digest, 84, Retiming, _namespace)
         self.keeps = KeepTable(digest, 85)
         self.unkeepings = MarkTable(digest, 86)
-        """Resources whose acquire took back more keeps than one batch removes."""
+        """The resources for which an unkeep is still in progress, because it undoes more keeps than one batch can
+        remove.
+        """
         self.blocked = MarkTable(digest, 87)
-        """Orphans whose grace is over, and that do not fall due: see `keeps.blocks`."""
+        """The orphans whose grace is over, but whose cleanups would delete something kept. See `keeps.blocks`."""
         self.readings = ReadingTable(digest, 88)
         self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
         self.absences = AbsenceTable(digest, 90)
@@ -376,33 +420,39 @@ class State:
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
 
     def _declare_later_tables(self, digest: DigestSum) -> None:
-        """FORMAT: the tables from feature level 10 on, as in `_declare_tables`. Add new ones at the end."""
+        """FORMAT: declare the tables of feature level 10 and later, like `_declare_tables`.
+
+        Add new tables at the end.
+        """
         self.overdue = OverdueTable(digest, 93)
         self.admissions = Table(digest, 94, Admission, _id)
         self.timer_renewers = Table(digest, 101, Marked, _resource_key)
-        """Those of `renewers` that have made a heartbeat of a timer."""
+        """The holders in `renewers` that have turned a timer lease into a heartbeat lease by renewing it."""
         self.namespace_waits = Table(digest, 102, NamespaceWait, lambda each: each.namespace)
         self.awaited_holds = Table(digest, 103, AwaitedHold, _resource_key)
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
         self.streams = Table(digest, 105, SessionStream, _id)
         self.exits = Table(digest, 106, Marked, _resource_key)
-        """The missing holders that have exited: see `departures`."""
+        """The missing holders that are known to have exited. See `departures`."""
         self.losses = Table(digest, 107, Losses, lambda each: each.scope)
         self.arrivals = Table(digest, 112, Arrival, lambda each: (each.namespace, each.holder))
-        """The latest of `renewers`, in order of time."""
+        """The time at which each of the newest holders in `renewers` was first seen, oldest first."""
         self.doubts = Table(digest, 113, Doubt, lambda each: each.namespace)
         self.root_conflicts = Table(digest, 114, RootConflict, _id)
         self.founding_times = Table(digest, 120, FoundingTime, lambda each: each.incarnation)
-        """At most one row. A cluster that was founded before feature level 12 has none."""
+        """The wall-clock time at which the cluster was founded, as a single row.
+
+        The table is empty if the cluster was founded before feature level 12.
+        """
         self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
         self.batch_progress = Table(digest, 122, BatchProgress, _resource_key)
         self.idle_losses = Table(digest, 123, IdleLoss, lambda each: (each.namespace, each.holder))
-        """In order of time."""
+        """The holders whose session expired while it had no leases, oldest expiry first."""
         self.brake_reviews = Table(digest, 124, BrakeReview, lambda each: each.scope)
         self.absent_hosts = Table(digest, 135, AbsentHost, lambda each: (each.handler, each.host))
 
     def tables(self) -> dict[str, BaseTable]:
-        """All tables by name, in the order of their declaration."""
+        """Return all tables by attribute name, in the order in which they were declared."""
         return {name: each for name, each in vars(self).items() if isinstance(each, BaseTable)}
 
     @property
@@ -410,11 +460,11 @@ class State:
         return self.features.level
 
     def use_level(self, level: int) -> None:
-        """Raise the level that is used. It never falls."""
+        """Raise the state's feature level to `level`. A lower level is ignored."""
         before = self.features
         self.features = features.at(max(level, self.level_used))
         if self.features.fair_sweep and not before.fair_sweep:
-            self._split_timers()
+            self._split_timers_by_namespace()
 
     def _make_indexes(self) -> None:
         self.timers = Timers(self.deadline_of)
@@ -422,47 +472,58 @@ class State:
         self.leases_by_holder: Multimap[HolderKey, str] = Multimap()
         self.leases_by_session: Multimap[str, str] = Multimap()
         self.holders: SortedSets[str, str] = SortedSets()
-        """Namespace -> the holders that have leases."""
+        """For each namespace, the holders that have leases."""
         self.renewed_leases: dict[str, dict[str, int]] = defaultdict(dict)
-        """Namespace -> holder -> how many of its leases are not recorded as unrenewed; never 0."""
+        """The number of leases that each holder renews or may renew, by namespace and holder. Counts of 0 are removed.
+
+        Every lease counts unless its `renewal` is `UNRENEWED`.
+        """
         self.renewers_with_leases: dict[str, int] = defaultdict(int)
-        """Namespace -> how many of those holders are known to renew."""
+        """For each namespace, the number of holders that are in both `renewers` and `renewed_leases`."""
         self.lost_with_leases: dict[str, tuple[int, int]] = {}
-        """Namespace -> a count of the brakes, and the event index at that time. It only spares them counting again."""
+        """A cache for the brakes: each namespace's count of holders that lost a lease but still have others.
+
+        Each value is (count, the event index at which it was computed).
+        """
         self.lease_tokens: SortedSets[str, int] = SortedSets()
-        """By namespace, as is `session_tokens`."""
+        """The fencing tokens of each namespace's leases, sorted."""
         self.session_tokens: SortedSets[str, int] = SortedSets()
+        """The tokens of each namespace's sessions, sorted."""
         self.generations: SortedSets[tuple[str, ResourceState], int] = SortedSets()
-        """By namespace and state."""
+        """The generations of the resources, sorted, for each pair of namespace and resource state."""
         self.held_orphans = 0
         self.refused_keeps: Counter[str] = Counter()
+        """For each namespace, the number of resources without leases that have the hold `KEEP_REFUSED_HOLD`."""
         self.refused_leases: Counter[str] = Counter()
-        """The parts of the next that have `KEEP_REFUSED_HOLD` and `REFUSED_HOLD`. A resource can be in both."""
+        """For each namespace, the number of resources without leases that have the hold `REFUSED_HOLD`."""
         self.refused_holds: Counter[str] = Counter()
-        """Namespace -> how many resources without a lease have one of the `REFUSAL_HOLDS`."""
+        """For each namespace, the number of resources without leases that have at least one of the `REFUSAL_HOLDS`."""
         self.resource_totals: dict[str, int] = defaultdict(int)
         self.ready = ReadyIndex()
-        """Cleanups that are due, unheld and not waiting for a retry: what may be claimed."""
+        """The cleanups that are ready to be claimed: they are due, have no hold, and are not waiting for a retry."""
         self.delays = DelayIndex()
         self.in_doubt: dict[str, set[int]] = {}
-        """Namespace -> the generations that `doubts.covers`."""
+        """For each namespace, the generations for which a restore may have lost a keep. See `doubts.covers`."""
         self.awaiting_revival: dict[str, list[int]] = {}
-        """Handler -> rising generations of the dead letters that are tried again once it works."""
+        """For each handler, the sorted generations of the dead letters that are retried when the handler works
+        again.
+        """
 
     # -- counters ---------------------------------------------------------------------------------------------
 
     def next_token(self) -> int:
+        """Issue and return the next fencing token."""
         self.token_counter += 1
         token = (self.incarnation << TOKEN_COUNTER_BITS) + self.token_counter
         assert token < TOKEN_LIMIT, "fencing tokens are used up"
         return token
 
     def passed_ms(self, span_ms: int) -> int:
-        """The first stamp that proves that `span_ms` have passed since the present moment (I1, I7).
+        """Return the earliest cluster time at which `span_ms` have certainly elapsed from now (I1, I7).
 
-        A stamp is cut to the whole millisecond: its moment may be almost one later than it says. So a span that begins
-        under the stamp s has surely passed under s + span + 1, and may not have under s + span. An empty span has
-        passed at once.
+        Timestamps are rounded down to whole milliseconds, so the true time may be almost 1 ms later than the clock
+        shows. A span that begins at timestamp `s` has therefore certainly elapsed at `s + span_ms + 1`, but not
+        necessarily at `s + span_ms`. A span of 0 has elapsed immediately.
         """
         return self.clock_ms + span_ms + 1 if span_ms else self.clock_ms
 
@@ -480,6 +541,9 @@ class State:
         outcome: CleanupOutcome = CleanupOutcome.UNREPORTED,
         outcomes: Outcomes = (),
     ) -> Event:
+        """Append an event to the cluster's recent events, and return it. The oldest events beyond `events_max` are
+        dropped.
+        """
         index = self.event_index = self.event_index + 1
         events = self.events
         at_ms = self.clock_ms
@@ -504,8 +568,13 @@ class State:
         outcomes: Outcomes = (),
         trash_until_ms: int = 0,
     ) -> Event:
-        """Emit an event, and add it to the resource's chronicle once every member can read those."""
-        key = namespace, name = resource.namespace, resource.name
+        """Emit an event, and also store it in the resource's own history (its chronicle), which `explain` shows.
+
+        The event is only emitted if some member does not support chronicles yet.
+        """
+        namespace = resource.namespace
+        name = resource.name
+        key = (namespace, name)
         event = self.emit(
             kind,
             namespace,
@@ -520,6 +589,7 @@ class State:
         if trash_until_ms:
             event = self.events[-1] = replace(event, trash_until_ms=trash_until_ms)
         if self.features.chronicles:
+            # With an age limit, the row is removed first, so that the table stays sorted by each row's latest event.
             known = self.chronicles.discard(key) if self.stories_ms_max else self.chronicles.rows.get(key)
             events = (*known.events, event)[-EVENTS_PER_CHRONICLE_MAX:] if known is not None else (event,)
             self.chronicles.keep(key, Chronicle(namespace, name, events), self.bounds.tombstones_max)
@@ -528,6 +598,7 @@ class State:
     # -- leases -----------------------------------------------------------------------------------------------
 
     def add_lease(self, lease: Lease) -> None:
+        """Store and index a new lease. Schedule its expiry, unless it belongs to a session."""
         self.leases.put(lease.id, lease)
         namespace = lease.namespace
         if self.leases_by_holder.add((namespace, lease.holder), lease.id):
@@ -541,14 +612,20 @@ class State:
             self.timers.schedule(lease.deadline_ms + 1, _LEASE, lease.id, namespace)
 
     def replace_lease(self, lease: Lease) -> None:
-        """Replace a lease by one that differs only in `kind` and `renewal`."""
-        change = (lease.renewal is not UNRENEWED) - (self.leases.rows[lease.id].renewal is not UNRENEWED)
+        """Replace a stored lease with a version that differs only in `kind` and `renewal`."""
+        was_renewed = self.leases.rows[lease.id].renewal is not UNRENEWED
+        is_renewed = lease.renewal is not UNRENEWED
         self.leases.put(lease.id, lease)
-        if change:
+        if is_renewed != was_renewed:
+            change = 1 if is_renewed else -1
             self.count_renewed(lease.namespace, lease.holder, change)
-            self.lost_with_leases.pop(lease.namespace, None)  # that count may rise here without an event
+            # Invalidate the cached count, because it may have risen although the event index has not changed.
+            self.lost_with_leases.pop(lease.namespace, None)
 
     def count_renewed(self, namespace: str, holder: str, change: int) -> None:
+        """Add `change` to the holder's count in `renewed_leases`, and keep `renewers_with_leases` consistent with
+        it.
+        """
         counts = self.renewed_leases[namespace]
         before = counts.get(holder, 0)
         if after := before + change:
@@ -559,7 +636,7 @@ class State:
             self.renewers_with_leases[namespace] += 1 if after else -1
 
     def note_renewer(self, namespace: str, holder: str) -> None:
-        """Record that a holder renews, or said that it will."""
+        """Record that a holder renews its leases, or has promised to."""
         known = self.renewers.setdefault(namespace, {})
         if holder in known:
             return
@@ -595,15 +672,19 @@ class State:
         self.index_session(session)
 
     def index_session(self, session: Session) -> None:
+        """Add a stored session to the index of tokens, and schedule its expiry."""
         self.session_tokens.add(session.namespace, session.token)
         self.timers.schedule(session.deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
     def sessions_in(self, namespace: str) -> Iterator[Session]:
-        """The open sessions of a namespace, the oldest first."""
+        """Iterate over the open sessions of a namespace, oldest first."""
         return (session for _, session in self.sessions.at_each(self.session_tokens.after(namespace, 0)))
 
     def heard_ms(self, session: Session) -> int:
-        """When its holder last renewed it. A renewal by its stream does not count."""
+        """Return when the holder itself last renewed the session.
+
+        Renewals that a node made because the session's stream was still open do not count.
+        """
         overdue = self.overdue.get(session.id)
         return session.deadline_ms - session.ttl_ms if overdue is None else overdue.heard_ms
 
@@ -616,26 +697,30 @@ class State:
     # -- resources --------------------------------------------------------------------------------------------
 
     def add_resource(self, resource: Resource) -> None:
+        """Store and index a new resource, and drop the tombstone and chronicle of the name's previous generation."""
         key = (resource.namespace, resource.name)
         self.resources.put(key, resource)
-        for of_last_generation in (self.tombstones, self.chronicles):
-            if key in of_last_generation.rows:
-                of_last_generation.pop(key)
+        for history_table in (self.tombstones, self.chronicles):
+            if key in history_table.rows:
+                history_table.pop(key)
         self.index_resource(resource)
         for each in resource.cleanups:
             self.targets.take(each.target, resource.generation)
 
     def index_resource(self, resource: Resource) -> None:
-        """Update every index but that of targets."""
+        """Add a stored resource to every index except the index of targets."""
         namespace = resource.namespace
         state = resource.state
         self.resource_totals[namespace] += 1
         self.generations.add((namespace, state), resource.generation)
         if state is not LIVE:
-            self._schedule(resource)
+            self._schedule_resource(resource)
 
     def index_resources(self, live: Mapping[str, list[int]], others: Sequence[Resource]) -> None:
-        """Bulk `index_resource`. For live resources, the generations by namespace are enough."""
+        """Index many resources, like `index_resource`.
+
+        `live` has the generations of the live resources by namespace, and `others` has the resources that are not live.
+        """
         for namespace, generations in live.items():
             self.resource_totals[namespace] += len(generations)
             self.generations.extend((namespace, LIVE), generations)
@@ -643,7 +728,10 @@ class State:
             self.index_resource(each)
 
     def replace_resource(self, resource: Resource, old: Resource) -> None:
-        """Only `transitions` adds, replaces and drops resources."""
+        """Replace the stored resource `old` with `resource`, and update the indexes.
+
+        Only `transitions` may call this.
+        """
         key = (resource.namespace, resource.name)
         self.resources.put(key, resource)
         if resource.state is not old.state:
@@ -663,23 +751,25 @@ class State:
             or resource.erased_in != old.erased_in
         ):
             if not old.leases:
-                self._unready(old)
-            self._schedule(resource)
+                self._unschedule_resource(old)
+            self._schedule_resource(resource)
         if resource.hold_ends != old.hold_ends:
             self.schedule_hold(resource)
         if resource.holds or resource.generation in self.delays.rows:
             self.note_delay(resource)
 
     def schedule_hold(self, resource: Resource) -> None:
+        """Schedule a timer for the earliest expiry among the resource's holds, if any of them expires."""
         if (until_ms := resource.next_hold_end_ms) is not None:
             self.timers.schedule(until_ms, TimerKind.HOLD, resource.key, resource.namespace)
 
     def drop_resource(self, resource: Resource) -> None:
+        """Remove a resource, its rows in the related tables, and its index entries. Its embargo, if any, remains."""
         key = (resource.namespace, resource.name)
         self.resources.pop(key)
         if self.embargoes.rows:
             self.embargoes.outlive(*key)
-        for beside in (
+        for related_table in (
             self.late_attempts,
             self.kept,
             self.answers,
@@ -688,22 +778,26 @@ class State:
             self.readings,
             self.batch_progress,
         ):
-            if beside.rows and key in beside.rows:
-                beside.pop(key)
+            if related_table.rows and key in related_table.rows:
+                related_table.pop(key)
         if self.absences.rows:
             self.absences.drop_all_of(key)
         if self.in_doubt and resource.namespace in self.in_doubt:
             self.in_doubt[resource.namespace].discard(resource.generation)
         self.resource_totals[resource.namespace] -= 1
         self.generations.remove((resource.namespace, resource.state), resource.generation)
-        self._unready(resource)
+        self._unschedule_resource(resource)
         if resource.generation in self.delays.rows:
             self.delays.discard(resource.generation)
         for each in resource.cleanups:
             self.targets.free(each.target)
 
     def grace_ms(self, resource: Resource) -> int:
-        """The grace that counts: what clients asked for, and at least the namespace's present minimum."""
+        """Return the resource's effective grace: the grace that clients requested, but at least the namespace's
+        minimum.
+
+        The minimum can be lower for a temporary thing that only its creator has leased, once it is released.
+        """
         if not self.features.retiming:
             return resource.grace_ms
         namespace = self.namespaces.rows[resource.namespace]
@@ -712,38 +806,48 @@ class State:
         return max(resource.grace_ms, namespace.cleanup.grace_ms_min)
 
     def _is_finished_scratch(self, resource: Resource) -> bool:
-        """Whether nobody can come back for it. A restore may have lost the lease of somebody else."""
+        """Return True if the resource is a temporary thing that only its creator has leased, and has released.
+
+        Return False for a resource from before the latest restore, because the restore may have lost another holder's
+        lease on it.
+        """
         is_unshared = resource.is_scratch and resource.drawn_in == self.incarnation
         return is_unshared and not resource.leases and all_released(resource.ends)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
-        """Whether the resource has a cleanup and is not kept."""
+        """Return True if the resource has a cleanup and has not been made permanent."""
         return resource.cleanup is not None and (resource.namespace, resource.name) not in self.kept.rows
 
     def make_ready(self, resource: Resource) -> None:
+        """Add a due resource to the queue of cleanups that can be claimed, unless it has a hold."""
         if not resource.holds:
             self.ready.add(resource)
 
-    def _count_held(self, resource: Resource, change: int) -> None:
+    def _update_held_counts(self, resource: Resource, change: int) -> None:
+        """Add `change` to the counters of held orphans that apply to this held resource, unless it has leases."""
         if not resource.leases:
             self.held_orphans += change
             ids = {each.id for each in resource.holds}
-            self.refused_holds[resource.namespace] += change * (not ids.isdisjoint(REFUSAL_HOLDS))
-            self.refused_keeps[resource.namespace] += change * (KEEP_REFUSED_HOLD in ids)
-            self.refused_leases[resource.namespace] += change * (REFUSED_HOLD in ids)
+            self.refused_holds[resource.namespace] += 0 if ids.isdisjoint(REFUSAL_HOLDS) else change
+            self.refused_keeps[resource.namespace] += change if KEEP_REFUSED_HOLD in ids else 0
+            self.refused_leases[resource.namespace] += change if REFUSED_HOLD in ids else 0
 
-    def _unready(self, resource: Resource) -> None:
+    def _unschedule_resource(self, resource: Resource) -> None:
+        """Remove a resource from the counters of held orphans, the ready queue, and the dead letters awaiting a
+        retry.
+        """
         if resource.holds:
-            self._count_held(resource, -1)
+            self._update_held_counts(resource, -1)
         if resource.state is DUE:
             self.ready.discard(resource)
         elif resource.revival is _AWAITED and resource.cleanup is not None:
             awaiting = self.awaiting_revival[resource.cleanup.handler]
             del awaiting[bisect_left(awaiting, resource.generation)]
 
-    def _schedule(self, resource: Resource) -> None:
+    def _schedule_resource(self, resource: Resource) -> None:
+        """Add a resource to the timer or queue that its state requires, and count it if it is a held orphan."""
         if resource.holds:
-            self._count_held(resource, 1)
+            self._update_held_counts(resource, 1)
         key = (resource.namespace, resource.name)
         if resource.state is CLAIMED:
             assert resource.claim is not None, "a claimed resource has its claim"
@@ -759,30 +863,37 @@ class State:
     # -- delays -----------------------------------------------------------------------------------------------
 
     def first_due_ms(self, resource: Resource) -> int:
-        """When a due resource first fell due. If an older feature level has moved `due_ms`, the grace tells it."""
+        """Return when a due resource first became due, before any retry or postponement changed `due_ms`.
+
+        Older feature levels did not record that time, so it is then recomputed from the resource's grace.
+        """
         if resource.first_due_ms:
             return resource.first_due_ms
         answer = self.answers.rows.get(resource.key)
         due_ms = resource.due_ms
-        is_moved = resource.claims > (resource.claim is not None) or (answer is not None and answer.since_ms < due_ms)
-        if resource.state in (DUE, CLAIMED) and not is_moved:
+        running_claims = 0 if resource.claim is None else 1
+        was_attempted = resource.claims > running_claims
+        was_postponed = answer is not None and answer.since_ms < due_ms
+        if resource.state in (DUE, CLAIMED) and not was_attempted and not was_postponed:
             return due_ms
         relied_ms = resource.ends.relied_until_ms if resource.ends is not None else 0
         grace_ms = 0 if resource.grace_ended else self.grace_ms(resource)
-        ends_ms = max(resource.orphaned_ms, resource.held_until_ms, relied_ms) + (grace_ms and grace_ms + 1)
+        began_ms = max(resource.orphaned_ms, resource.held_until_ms, relied_ms)
+        ends_ms = began_ms + grace_ms + 1 if grace_ms else began_ms
         return min(ends_ms, due_ms or self.clock_ms)
 
     def note_delay(self, resource: Resource) -> None:
-        """Put a resource into `delays` as it is now, or take it out if it is not due."""
+        """Update the resource's entry in the index of delayed cleanups. Remove the entry if the resource is not due."""
         if resource.state is LIVE or (resource.state is ORPHANED and resource.key not in self.blocked.rows):
             self.delays.discard(resource.generation)
         else:
             answer = self.answers.rows.get(resource.key)
             is_timed = answer is not None and answer.is_timed
-            group = delay_group(resource.namespace, self._own_wait(resource), queue_of(resource), is_timed)
+            group = delay_group(resource.namespace, self._get_wait_reason(resource), queue_of(resource), is_timed)
             self.delays.put(Delay(self.first_due_ms(resource), resource.generation, group))
 
-    def _own_wait(self, resource: Resource) -> Wait:
+    def _get_wait_reason(self, resource: Resource) -> Wait:
+        """Return why a due resource is waiting, considering only the resource itself and not brakes or pauses."""
         if resource.holds:
             return Wait.HOLDER_REFUSED if all(each.id in REFUSAL_HOLDS for each in resource.holds) else Wait.HOLD
         if resource.state is not DUE:
@@ -794,34 +905,37 @@ class State:
         return Wait.GOES_ON if resource.key in self.batch_progress.rows else Wait.DUE
 
     def index_delays(self) -> None:
-        """Fill `delays` after a snapshot was loaded."""
+        """Rebuild the index of delayed cleanups after a snapshot has been loaded."""
         due = [self.generations.after(key, 0) for key in self.generations.counts if key[1] not in (LIVE, ORPHANED)]
-        for each in chain(
-            map(self.resources.of_generation, chain(*due)), map(self.resources.__getitem__, self.blocked)
-        ):
+        due_resources = map(self.resources.of_generation, chain(*due))
+        blocked_orphans = map(self.resources.__getitem__, self.blocked)
+        for each in chain(due_resources, blocked_orphans):
             if each.claim is not None:
                 is_delayed = each.claim.deadline_ms - self.first_due_ms(each) > SHORT_CLAIM_MS_MAX or each.claims > 1
             else:
-                is_delayed = each.claims > 0 or self._own_wait(each) is not Wait.DUE
+                is_delayed = each.claims > 0 or self._get_wait_reason(each) is not Wait.DUE
             if is_delayed or each.first_due_ms:
                 self.note_delay(each)
 
     # -- timers -----------------------------------------------------------------------------------------------
 
-    def _split_timers(self) -> None:
-        """Move each timer into a lane of its namespace."""
+    def _split_timers_by_namespace(self) -> None:
+        """Move all timers from the single queue into per-namespace queues, as the `fair_sweep` feature requires."""
         entries = self.timers.entries()
         self.timers = Timers(self.deadline_of, fair=True)
         for scheduled_ms, kind, key in entries:
             if not isinstance(key, str):
                 self.timers.schedule(scheduled_ms, kind, key, key[0])
-            elif owner := (self.leases if kind is _LEASE else self.sessions).get(key):
+                continue
+            owner = self.leases.get(key) if kind is _LEASE else self.sessions.get(key)
+            if owner:
                 self.timers.schedule(scheduled_ms, kind, key, owner.namespace)
 
     def deadline_of(self, kind: TimerKind, key: TimerKey) -> int | None:
-        """The first stamp at which a timer's thing is due, None when nothing waits for it any more.
+        """Return the cluster time at which a timer should fire, or None if the timer is obsolete.
 
-        A lease, session or claim is over once the clock has *passed* its deadline, see `State.passed_ms`.
+        A lease, session or claim ends only when the clock has *passed* its deadline, so its timer fires 1 ms later. See
+        `State.passed_ms`.
         """
         if isinstance(key, str):
             if kind is _LEASE:
@@ -847,9 +961,10 @@ class State:
 
 
 def digest_of(state: State) -> int:
-    """64 bits over the whole state, which nodes compare (I3). The tables cost nothing: they keep a running sum.
+    """Return a 64-bit hash of the whole state, which nodes compare to detect divergence (I3).
 
-    Fields of higher feature levels are omitted while unset, so nodes of lower levels compute the same digest.
+    The tables are cheap to include, because they maintain a running sum of their rows' hashes. Fields of higher feature
+    levels are omitted while they are unset, so that nodes of lower levels compute the same digest.
     """
     as_maps = state.features.holder_maps
     rest = (
@@ -880,56 +995,63 @@ def digest_of(state: State) -> int:
 
 
 # -- The time of day ---------------------------------------------------------------------------------------------------
-# People ask what was deleted last night, but cluster time stops while there is no leader, and runs a little slow. So a
-# batch carries the time of day whenever extrapolating from the last note would be wrong. An idle cluster writes none.
+# Users need wall-clock times, but cluster time stops while there is no leader, and runs slightly slow. The state
+# therefore stores time notes, which pair a cluster time with the wall-clock time. A batch includes the wall-clock time
+# whenever extrapolating from the last note would be too inaccurate. An idle cluster writes no notes.
 #
-# The time of day can only add a hold (`lockouts`), never end anything (I7).
-# A moment before the oldest note maps to 0, never to a guess.
+# Wall-clock time can only cause a hold to be placed (see `lockouts`). It never ends anything (I7).
+# A cluster time before the oldest note is converted to 0, which means unknown, rather than to an estimate.
 
 OFF_MS_MAX = 1_000
-"""How far the extrapolated time may differ from the leader's wall clock."""
+"""The largest tolerated difference between the extrapolated wall-clock time and the leader's wall clock."""
 TIME_NOTES_MAX = 1_000
-"""The latest notes that are kept. If cluster time lags by 500 ppm, they cover three weeks."""
+"""The number of recent time notes that are stored. They cover three weeks if cluster time runs 500 ppm slow."""
 
 
 def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
-    """Whether a batch with this stamp must carry the time of day, `unix_ms`."""
+    """Return True if a batch at cluster time `at_ms` must include the wall-clock time `unix_ms` to correct a drift."""
     if not state.features.time_of_day or unix_ms <= 0:
         return False
-    known_ms = _extrapolate(state.time_notes[-1], at_ms) if state.time_notes else 0
+    known_ms = _extrapolate_unix_ms(state.time_notes[-1], at_ms) if state.time_notes else 0
     return abs(unix_ms - known_ms) > OFF_MS_MAX
 
 
 def note_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
-    """Record the time of day of the batch that is being applied. `moved`: its stamp advanced the clock."""
+    """Record the wall-clock time of the batch that is being applied, if the extrapolated time has drifted from it.
+
+    `moved` is True if the batch's timestamp advanced the cluster's clock.
+    """
     if needs_time_of_day(state, state.clock_ms, unix_ms):
         is_new_cluster = not state.time_notes and not state.restores.rows
         if is_new_cluster and state.features.reused_roots:
             state.founding_times.put(state.incarnation, FoundingTime(state.incarnation, unix_ms))
-        _add_time_note(state, TimeNote(state.clock_ms + (not moved), unix_ms + (not moved), state.event_index))
+        # If the clock did not advance, the current millisecond still belongs to the previous note.
+        offset_ms = 0 if moved else 1
+        _add_time_note(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
 
 
 def lose_time_of_day(state: State) -> None:
-    """Mark the time of day as unknown from here on."""
+    """Mark the wall-clock time as unknown from the current cluster time until the next time note."""
     if state.time_notes:
         _add_time_note(state, TimeNote(state.clock_ms + 1, 0, state.event_index))
 
 
-def _add_time_note(state: State, made: TimeNote) -> None:
-    state.time_notes = (*state.time_notes, made)[-TIME_NOTES_MAX:]
+def _add_time_note(state: State, note: TimeNote) -> None:
+    state.time_notes = (*state.time_notes, note)[-TIME_NOTES_MAX:]
 
 
 def time_of_event(state: State, event: Event) -> int:
-    """When it happened, in milliseconds since 1970; 0: not known."""
-    place = bisect_left(state.time_notes, event.index, key=lambda each: each.event_index)
-    return _extrapolate(state.time_notes[place - 1], event.at_ms) if place else 0
+    """Return the wall-clock time of an event in milliseconds since 1970, or 0 if it is unknown."""
+    position = bisect_left(state.time_notes, event.index, key=lambda each: each.event_index)
+    return _extrapolate_unix_ms(state.time_notes[position - 1], event.at_ms) if position else 0
 
 
 def time_of_moment(state: State, at_ms: int) -> int:
-    """A moment of cluster time, past or to come, in milliseconds since 1970; 0: not known."""
-    place = bisect_right(state.time_notes, at_ms, key=_at_ms)
-    return _extrapolate(state.time_notes[place - 1], at_ms) if place else 0
+    """Convert a past or future cluster time to milliseconds since 1970. Return 0 if the wall-clock time is unknown."""
+    position = bisect_right(state.time_notes, at_ms, key=_at_ms)
+    return _extrapolate_unix_ms(state.time_notes[position - 1], at_ms) if position else 0
 
 
-def _extrapolate(last: TimeNote, at_ms: int) -> int:
+def _extrapolate_unix_ms(last: TimeNote, at_ms: int) -> int:
+    """Return the wall-clock time at cluster time `at_ms`, extrapolated from a time note, or 0 if the note has none."""
     return last.unix_ms + at_ms - last.at_ms if last.unix_ms else 0

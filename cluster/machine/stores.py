@@ -1,7 +1,8 @@
-"""The record of each handler's stores (I16): which handlers were used, and where they delete.
+"""Records which handlers have been used, and in which stores (buckets, databases, folders) they delete (I16).
 
-A handler gets its row with its first use. The leader then fills in the stores that all voters see, and only an operator
-changes one that is recorded. The nodes compare, and decide what to record: see `store_comparison`.
+A handler gets a row in the table when it is first used. The leader then fills in the stores on which all voters agree.
+After that, only an operator can change a recorded store. `store_comparison` compares the nodes' stores, and decides
+what to record.
 """
 
 from garbagetruck.cluster.machine.model import ANY_HANDLER, CleanupSpec, HandlerStores
@@ -11,13 +12,18 @@ from garbagetruck.cluster.machine.state import State
 
 
 def note_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
+    """Add a row without stores for each of these cleanups' handlers that has no row yet."""
     for each in cleanups:
         if each.handler not in state.stores.rows:
             state.stores.put(each.handler, HandlerStores(each.handler))
 
 
 def note_earlier_uses(state: State) -> None:
-    """A keep does not say which handler it is about."""
+    """Record the handlers that were in use before the cluster began to record stores.
+
+    A keep does not name its handler. If any keep exists, add the row `ANY_HANDLER`, which means that any handler may
+    have been used.
+    """
     for resource in state.resources.values():
         note_use(state, resource.cleanups)
     if state.keeps.rows:
@@ -25,8 +31,10 @@ def note_earlier_uses(state: State) -> None:
 
 
 def record(state: State, operation: RecordStores) -> Acknowledged | Refused:
+    """Record the handlers' stores. Refuse the whole operation if any of its rows was changed concurrently."""
     for row in operation.rows:
-        if row.revision != (state.stores.get(row.handler) or HandlerStores(row.handler)).revision + 1:
+        current = state.stores.get(row.handler) or HandlerStores(row.handler)
+        if row.revision != current.revision + 1:
             message = f"the stores of the handler {row.handler!r} were recorded anew meanwhile; look at `status` again"
             return Refused(Reason.STORES_DIFFER, message, "handlers")
     if ANY_HANDLER in state.stores:
@@ -37,6 +45,7 @@ def record(state: State, operation: RecordStores) -> Acknowledged | Refused:
 
 
 def note_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
+    """Record or clear a root's conflict with this cluster's log. Nothing is cleaned in a root that has a conflict."""
     state.root_conflicts.discard(operation.root_id)
     if operation.conflict is not None:
         state.root_conflicts.put(operation.conflict.id, operation.conflict)

@@ -1,10 +1,11 @@
-"""The sweep: expire and advance a bounded part of what is due, in the same order on every node.
+"""The sweep, which runs before each batch of operations, and processes expired leases and other timers that are due.
 
-Each namespace has two lanes: the ends of its leases, and the timers of its resources. The lanes that have work share
-the budget equally, so nothing waits for the backlog of another lane (I4).
+Each sweep has a limited budget of changes, and makes them in the same order on every node. The work is divided into
+queues called lanes. Each namespace has two lanes: one for the expiry of its leases and sessions, and one for the timers
+of its resources. The lanes that have work share the budget equally, so no lane waits for another lane's backlog (I4).
 
-The budget counts only changes of records, never the upkeep of timers. Timers are derived, and differ between a node
-that applied the whole log and one that loaded a snapshot.
+Only changes to records count against the budget, and the maintenance of timers does not. Timers are derived data, and
+differ between a node that applied the whole log and a node that loaded a snapshot.
 """
 
 from collections.abc import Callable
@@ -44,79 +45,89 @@ from garbagetruck.cluster.machine.tables import ROW_BYTES, HistoryTable, Table
 
 R = TypeVar("R", bound=Record)
 
-# Python 3.11 takes as long to look up an enum's member as to call a function.
+# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 _LEASE = TimerKind.LEASE
 _CLEANUP_DUE = TimerKind.CLEANUP_DUE
 _EXPIRED = EndReason.EXPIRED
 
 
 def sweep(state: State) -> bool:
-    """End and advance what the clock has reached, up to `expirations_per_batch_max`. Return whether some is left."""
-    touched: set[str] = set()
+    """Process the timers that are due, update the brakes, and evict old history. Return True if due work remains.
+
+    One call processes at most `expirations_per_batch_max` expirations and other timers.
+    """
+    namespaces_to_check: set[str] = set()
     fell_due = False
     if state.retimings.rows:
         resources.retime(state, next(state.retimings.values()))
     if keeps.has_work(state):
         keeps.sweep(state)
     budget = state.bounds.expirations_per_batch_max
-    while (lanes := _lanes_in_turn(state)) and budget > 0:
+    while (lanes := _list_lanes_with_work(state)) and budget > 0:
         share = max(1, budget // len(lanes))
         for lane in lanes[:budget]:
-            left, ended_grace = _sweep_lane(state, lane, share, touched)
+            left, ended_grace = _sweep_lane(state, lane, share, namespaces_to_check)
             budget -= share - left
             fell_due |= ended_grace
-    for namespace in sorted(touched):
+    for namespace in sorted(namespaces_to_check):
         cuts.judge_idle(state, namespace)
         brakes.judge(state, namespace)
     for namespace in list(state.brake_missing):
         brakes.end_if_over(state, namespace)
         scale_ins.review_if_due(state, namespace)
-    brakes.judge_fleet(state, alarmed=bool(touched) or fell_due)
+    brakes.judge_fleet(state, alarmed=bool(namespaces_to_check) or fell_due)
     if state.stories_ms_max:
-        _forget_old(state)
+        _evict_history_by_age(state)
     if state.features.history_by_weight:
-        _forget_heavy(state)
+        _evict_history_by_size(state)
     state.timers.tidy(
         len(state.leases.rows) + len(state.sessions.rows) + len(state.resources) + len(state.embargoes.rows)
     )
     return bool(lanes)
 
 
-def _lanes_in_turn(state: State) -> list[Lane]:
-    """The lanes that have work. They may outnumber the budget, so the clock chooses which is first."""
-    lanes = {lane for lane in state.timers.lanes(state.clock_ms) if _has_change(state, lane)}
+def _list_lanes_with_work(state: State) -> list[Lane]:
+    """Return the lanes (per-namespace timer queues) that have due work, in a pseudo-random order seeded by the clock.
+
+    There may be more lanes than the budget can serve, so the order must vary to let every lane have its turn.
+    """
+    lanes = {lane for lane in state.timers.lanes(state.clock_ms) if _has_due_change(state, lane)}
     lanes.update(state.timers.lane(namespace, "") for namespace in state.draining.ids)
     return sorted(lanes, key=lambda lane: (xxhash.xxh3_64_intdigest(lane[0].encode(), state.clock_ms), lane))
 
 
-def _sweep_lane(state: State, lane: Lane, budget: int, touched: set[str]) -> tuple[int, bool]:
-    """Return what is left of the budget, and whether a grace has ended."""
-    (namespace, of_leases), fell_due = lane, False
-    if of_leases:
-        budget = _drain_sessions(state, namespace, budget, touched)
+def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[str]) -> tuple[int, bool]:
+    """Process up to `budget` due items of one lane. Return the remaining budget, and whether any orphan's grace ended.
+
+    Namespaces in which a holder may have gone missing are added to `namespaces_to_check`.
+    """
+    namespace, is_lease_lane = lane
+    fell_due = False
+    if is_lease_lane:
+        budget = _drain_sessions(state, namespace, budget, namespaces_to_check)
     while budget > 0 and (due := state.timers.take(lane, state.clock_ms)) is not None:
         _, kind, key = due
         if kind is _CLEANUP_DUE and _end_retry_wait(state, key):
             continue
         budget -= 1
         if not isinstance(key, str):
-            fell_due |= _advance(state, kind, key)
+            fell_due |= _fire_resource_timer(state, kind, key)
         elif kind is _LEASE:
             lease = state.leases.rows[key]
-            touched.add(lease.namespace)
+            namespaces_to_check.add(lease.namespace)
             leases.end(state, lease, _EXPIRED, endings.EXPIRED)
         elif overdue.outlives(state, state.sessions[key]):
-            touched.add(state.sessions[key].namespace)
+            namespaces_to_check.add(state.sessions[key].namespace)
         else:
             if idle_holders.note_expiry(state, state.sessions[key]):
-                touched.add(state.sessions[key].namespace)
+                namespaces_to_check.add(state.sessions[key].namespace)
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
-            budget = _drain_sessions(state, namespace, budget, touched)
+            budget = _drain_sessions(state, namespace, budget, namespaces_to_check)
     return budget, fell_due
 
 
-def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
-    """End a grace, a claim, a hold or an embargo. Return whether it was a grace."""
+def _fire_resource_timer(state: State, kind: TimerKind, key: ResourceKey) -> bool:
+    """End the grace, claim, hold or embargo whose timer is due. Return True if it was a grace."""
     if kind is _CLEANUP_DUE:
         resources.fall_due(state, state.resources[key])
         return True
@@ -130,17 +141,23 @@ def _advance(state: State, kind: TimerKind, key: ResourceKey) -> bool:
 
 
 def behind(state: State) -> bool:
-    """Whether something that is due still waits to be swept."""
-    return bool(_lanes_in_turn(state))
+    """Return True if the sweep has a backlog: some expiry or timer is due, but has not been processed yet."""
+    return bool(_list_lanes_with_work(state))
 
 
 def blocks_all(state: State) -> bool:
-    """Whether every claim waits for the sweep. With a fair sweep, `brakes.may_engage` says which do."""
+    """Return True if all claims must wait until the sweep has caught up.
+
+    This is never the case with the `fair_sweep` feature, under which `brakes.may_engage` decides which claims wait.
+    """
     return not state.features.fair_sweep and behind(state)
 
 
-def _has_change(state: State, lane: Lane) -> bool:
-    """Whether the lane has a due timer that changes a record. That of a cleanup which is made ready is obsolete."""
+def _has_due_change(state: State, lane: Lane) -> bool:
+    """Return True if the lane has a due timer that would change a record.
+
+    A timer that only ends a cleanup's retry delay changes no record. Such timers are processed here, and do not count.
+    """
     while (due := state.timers.next_due(lane, state.clock_ms)) is not None:
         if due[0] is not _CLEANUP_DUE or not _end_retry_wait(state, due[1]):
             return True
@@ -148,10 +165,10 @@ def _has_change(state: State, lane: Lane) -> bool:
 
 
 def _end_retry_wait(state: State, key: Any) -> bool:
-    """Make a cleanup ready if it only waited for a retry, and return whether it did.
+    """If the resource was only waiting for a retry, add it to the ready queue and return True. Otherwise return False.
 
-    That changes no record. A node that loaded a snapshot did it while loading, so neither the budget nor `behind` may
-    depend on it.
+    This changes no record. A node that loaded a snapshot has already done it while loading, so it must affect neither
+    the sweep's budget nor whether the sweep counts as behind.
     """
     resource = state.resources[key]
     if resource.state is ORPHANED:
@@ -160,12 +177,15 @@ def _end_retry_wait(state: State, key: Any) -> bool:
     return True
 
 
-def _drain_sessions(state: State, namespace: str, budget: int, touched: set[str]) -> int:
-    """End leases of sessions that are over, oldest session first. Return what is left of the budget."""
+def _drain_sessions(state: State, namespace: str, budget: int, namespaces_to_check: set[str]) -> int:
+    """End up to `budget` leases of the namespace's ended sessions, oldest session first.
+
+    Return the remaining budget.
+    """
     while budget > 0 and (ended := state.draining.oldest(namespace)) is not None:
         chosen = list(islice(state.leases_by_session.values(ended.id), budget))
         if ended.reason is EndReason.EXPIRED:
-            touched.add(ended.namespace)
+            namespaces_to_check.add(ended.namespace)
         for lease_id in chosen:
             leases.end_with_session(state, state.leases[lease_id])
         budget -= len(chosen)
@@ -175,17 +195,24 @@ def _drain_sessions(state: State, namespace: str, budget: int, touched: set[str]
 
 
 # -- Records of what has ended -----------------------------------------------------------------------------------------
-# Each kind is bounded by number, and the oldest go first. `BoundStories` adds a bound by age. Age never drops the
-# chronicle of an existing resource. Nor does it drop a lease or session before its TTL has run once more: a quarantine
-# relies on that.
+# Each history table has a maximum number of rows, and evicts its oldest rows first. The `BoundStories` operation adds a
+# maximum age. The age limit never evicts the event history (chronicle) of a resource that still exists. It also keeps
+# an ended lease or session for at least one more TTL, because the wait after a restore is computed from those records.
 
 HISTORY_BYTES_MAX = {"ended_leases": 16 << 20, "chronicles": 16 << 20, "tombstones": 32 << 20, "deletions": 32 << 20}
-"""The default memory of each table whose rows clients can make large. The last two share their records."""
-HEAVY_PER_BATCH_MAX = 5_000
-"""More than a batch adds, and few enough for the first sweeps after an upgrade."""
+"""The default memory limit of each history table whose rows clients can make large.
+
+`tombstones` and `deletions` share the same record objects.
+"""
+SIZE_EVICTIONS_PER_BATCH_MAX = 5_000
+"""The maximum number of rows that one sweep evicts from a history table that is over its memory limit.
+
+This is more than a batch adds, but few enough that the first sweeps after an upgrade stay short.
+"""
 
 
 def bound_stories(state: State, operation: BoundStories) -> Acknowledged:
+    """Set the maximum age of history records. If `operation.first` is set, leave an existing limit unchanged."""
     if operation.first and state.stories_ms_max:
         return Acknowledged()
     state.stories_ms_max = operation.age_ms
@@ -194,38 +221,43 @@ def bound_stories(state: State, operation: BoundStories) -> Acknowledged:
 
 
 def bound_history(state: State, mib_max: int) -> None:
-    """Scale the bounds in bytes, and make room for as many deletions as fit.
+    """Set the memory budget of the history tables, and raise `tombstones_max` to the number of deletions that fit into
+    it.
 
-    Their number is never lowered, because one operation would drop the whole surplus. That of ended leases stays,
-    because an explanation scans them all.
+    `tombstones_max` is never lowered, because a single operation would then have to evict all surplus rows. The maximum
+    number of ended leases is not raised, because `explain` scans all of them.
     """
     state.history_mib_max = mib_max
-    fitting = _bytes_max(state, "deletions") // ROW_BYTES
+    fitting = _history_table_bytes_max(state, "deletions") // ROW_BYTES
     state.bounds = replace(state.bounds, tombstones_max=max(fitting, state.bounds.tombstones_max))
 
 
-def _bytes_max(state: State, table_name: str) -> int:
+def _history_table_bytes_max(state: State, table_name: str) -> int:
+    """Return the memory limit of one history table, scaled to the cluster's configured history budget."""
     return HISTORY_BYTES_MAX[table_name] * state.history_mib_max // HISTORY_MIB_DEFAULT
 
 
-def _forget_heavy(state: State) -> None:
+def _evict_history_by_size(state: State) -> None:
     for name in HISTORY_BYTES_MAX:
         table: HistoryTable[Any, Any] = getattr(state, name)
-        if table.size_bytes > (bytes_max := _bytes_max(state, name)):
-            table.shrink(bytes_max, HEAVY_PER_BATCH_MAX)
+        if table.size_bytes > (bytes_max := _history_table_bytes_max(state, name)):
+            table.shrink(bytes_max, SIZE_EVICTIONS_PER_BATCH_MAX)
 
 
-def _forget_old(state: State) -> None:
+def _evict_history_by_age(state: State) -> None:
     age_ms = state.stories_ms_max
-    _forget(state, state.tombstones, lambda each: each.cleaned_ms + age_ms)
-    _forget(state, state.deletions, lambda each: each.cleaned_ms + age_ms)
-    _forget(state, state.ended_leases, lambda each: each.ended_ms + max(age_ms, each.ttl_ms))
-    _forget(state, state.ended_sessions, lambda each: each.ended_ms + max(age_ms, each.ttl_ms))
-    _forget(state, state.chronicles, lambda each: each.events[-1].at_ms + age_ms)
+    _evict_expired_rows(state, state.tombstones, lambda each: each.cleaned_ms + age_ms)
+    _evict_expired_rows(state, state.deletions, lambda each: each.cleaned_ms + age_ms)
+    _evict_expired_rows(state, state.ended_leases, lambda each: each.ended_ms + max(age_ms, each.ttl_ms))
+    _evict_expired_rows(state, state.ended_sessions, lambda each: each.ended_ms + max(age_ms, each.ttl_ms))
+    _evict_expired_rows(state, state.chronicles, lambda each: each.events[-1].at_ms + age_ms)
 
 
-def _forget(state: State, table: Table[Any, R], kept_until_ms: Callable[[R], int]) -> None:
-    """Drop a bounded number of old records from the front of a table."""
+def _evict_expired_rows(state: State, table: Table[Any, R], kept_until_ms: Callable[[R], int]) -> None:
+    """Remove a limited number of expired records from the start of a history table.
+
+    `kept_until_ms` returns the time until which a record must be retained.
+    """
     for _ in range(state.bounds.expirations_per_batch_max):
         first = table.first()
         if first is None or kept_until_ms(first[1]) >= state.clock_ms:
@@ -233,5 +265,7 @@ def _forget(state: State, table: Table[Any, R], kept_until_ms: Callable[[R], int
         key, record = first
         table.pop(key)
         if isinstance(record, Chronicle) and key in state.resources:
-            table.put(*first)  # the resource may exist for years, so move it to the end; one a batch
+            # The resource still exists, and may for years. Move its chronicle to the end of the table, so that it does
+            # not block eviction. Only one chronicle is moved per batch.
+            table.put(*first)
             return

@@ -1,10 +1,12 @@
-"""The state's tables: records under their keys, counted towards the digest, readable as they were at one moment.
+"""The table classes of the replicated state.
 
-A table is the truth; an index is derived from tables and is rebuilt from them. Iteration order of a table is the order
-of first insertion, the same on every node and kept by a snapshot.
+A table stores records by key, contributes their hashes to the state's digest, and provides point-in-time views for
+snapshots. Tables are the source of truth, and indexes are rebuilt from them. A table iterates in order of first
+insertion. That order is the same on every node, and snapshots preserve it.
 
-A change is visible at once, but its encoding, hashing and weighing wait until they are needed, or until many wait. A
-short loop over many rows takes half the time of the same steps between other work. No reader can tell the difference.
+A change is visible immediately, but encoding, hashing and measuring the changed rows is deferred until the result is
+needed or many changes are pending. Processing the rows in one tight loop takes half the time of processing each row
+between other work. The deferral is invisible to readers.
 """
 
 import heapq
@@ -47,21 +49,23 @@ BLOCK_KEYS_MAX = 512
 
 
 class CreationOrder(Generic[K]):
-    """Keys under rising, never reused numbers, so that a list or a snapshot can resume after any of them.
+    """A sequence of keys, each with an increasing number that is never reused.
 
-    Keys are stored in blocks, so a removal moves at most one block's entries. Small neighbouring blocks are merged.
+    A paginated list or a snapshot can resume after any number. The keys are stored in blocks, so a removal shifts the
+    entries of at most one block. Small adjacent blocks are merged.
     """
 
     __slots__ = ("_firsts", "_keys", "_last", "_numbers")
 
     def __init__(self) -> None:
         self._firsts: list[int] = []
-        """Each block's original first number. All numbers in earlier blocks are lower."""
+        """The number with which each block was started. All numbers in earlier blocks are lower."""
         self._numbers: list[array[int]] = []
         self._keys: list[list[K]] = []
         self._last = 0
 
     def append(self, number: int, key: K) -> None:
+        """Add a key under a number that is higher than all earlier numbers."""
         assert number > self._last, "creation numbers must rise"
         self._last = number
         if self._keys and len(keys := self._keys[-1]) < BLOCK_KEYS_MAX:
@@ -73,7 +77,7 @@ class CreationOrder(Generic[K]):
             self._keys.append([key])
 
     def extend(self, numbers: Sequence[int], keys: Sequence[K]) -> None:
-        """Bulk `append`. The numbers must rise."""
+        """Append many keys. Their numbers must be increasing, and higher than all earlier numbers."""
         if not numbers:
             return
         assert numbers[0] > self._last, "creation numbers must rise"
@@ -89,60 +93,63 @@ class CreationOrder(Generic[K]):
             self._keys.append(list(keys[begin : begin + BLOCK_KEYS_MAX]))
 
     def at(self, number: int) -> K:
-        """What was created under this number, which must be there."""
-        block, position = self._place(number)
+        """Return the key with this number, which must exist."""
+        block, position = self._locate(number)
         return self._keys[block][position]
 
     def at_each(self, wanted: Iterable[int]) -> Iterator[tuple[int, K]]:
-        """`at` for each of these numbers, with the number. A neighbour of the one before needs no search."""
+        """Yield (number, key) for each of the wanted numbers, which must exist. Adjacent entries are found without a
+        search.
+        """
         numbers: Sequence[int] = ()
         keys: list[K] = []
         position = 0
         for number in wanted:
             position += 1
             if position >= len(numbers) or numbers[position] != number:
-                block, position = self._place(number)
+                block, position = self._locate(number)
                 numbers = self._numbers[block]
                 keys = self._keys[block]
             yield number, keys[position]
 
     def replace(self, number: int, key: K) -> K:
         """Replace the key under an existing number, and return the old key."""
-        block, position = self._place(number)
+        block, position = self._locate(number)
         keys = self._keys[block]
-        old, keys[position] = keys[position], key
+        old = keys[position]
+        keys[position] = key
         return old
 
     def remove(self, number: int) -> K:
         """Remove and return the key under this number."""
-        block, position = self._place(number)
+        block, position = self._locate(number)
         numbers = self._numbers[block]
         del numbers[position]
         key = self._keys[block].pop(position)
         if len(numbers) <= BLOCK_KEYS_MAX // 4:
-            self._shrink(block)
+            self._compact_block(block)
         return key
 
     def remove_oldest(self, count: int) -> None:
-        """Remove this many keys, which must be there."""
+        """Remove the oldest `count` keys. There must be at least that many."""
         while count and count >= len(self._keys[0]):
             count -= len(self._keys[0])
             del self._firsts[0], self._numbers[0], self._keys[0]
         if count:
             del self._numbers[0][:count], self._keys[0][:count]
 
-    def _place(self, number: int) -> tuple[int, int]:
-        """Block and position."""
+    def _locate(self, number: int) -> tuple[int, int]:
+        """Return the index of the block that contains this number, and the number's position within that block."""
         block = bisect_right(self._firsts, number) - 1
         numbers = self._numbers[block]
         position = number - numbers[0]
-        if not 0 <= position < len(numbers) or numbers[position] != number:  # the block has gaps
+        if not 0 <= position < len(numbers) or numbers[position] != number:  # Removals have left gaps in the block.
             position = bisect_right(numbers, number) - 1
             assert numbers[position] == number, "unknown creation number"
         return block, position
 
-    def _shrink(self, block: int) -> None:
-        """Drop an empty block, or merge a small one into the block before it."""
+    def _compact_block(self, block: int) -> None:
+        """Remove a block if it is empty, or merge it into the previous block if both are small."""
         numbers = self._numbers[block]
         keys = self._keys[block]
         if numbers:
@@ -153,21 +160,24 @@ class CreationOrder(Generic[K]):
         del self._firsts[block], self._numbers[block], self._keys[block]
 
     def first(self) -> tuple[int, K] | None:
-        """The oldest number and its key, or None."""
+        """Return the oldest (number, key) pair, or None if there are no keys."""
         return (self._numbers[0][0], self._keys[0][0]) if self._keys else None
 
     def last(self) -> int:
-        """The highest number there ever was, or 0."""
+        """Return the highest number that was ever added, or 0 if there was none."""
         return self._last
 
     def every(self, step: int, start: int) -> Iterator[K]:
-        """Every `step`-th key from position `start`, which is below `step`. Independent of the blocks' layout."""
+        """Yield every `step`-th key, beginning at position `start`, which must be less than `step`.
+
+        The result does not depend on how the keys are divided into blocks.
+        """
         for keys in self._keys:
             yield from keys[start::step]
             start = (start - len(keys)) % step
 
     def after(self, number: int) -> Iterator[tuple[int, K]]:
-        """Keys created after `number`, oldest first. Nothing may change until the iterator is done with."""
+        """Yield the (number, key) pairs after `number`, oldest first. Do not modify the sequence while iterating."""
         block = max(0, bisect_right(self._firsts, number) - 1)
         if block < len(self._keys):
             start = bisect_right(self._numbers[block], number)
@@ -182,28 +192,31 @@ K_co = TypeVar("K_co", covariant=True)
 Row = TypeVar("Row")
 
 NO_ROW: tuple[int, Any] = (1 << 64, None)
-"""A sentinel whose number is above every row's."""
+"""A sentinel (number, key) pair that marks the end of an iteration. Its number is higher than any row's."""
 
 
 class Numbered(Protocol[K_co]):
-    """Items under rising numbers, like `CreationOrder`."""
+    """A collection whose items have increasing numbers, such as `CreationOrder`."""
 
     def last(self) -> int:
-        """The highest number there ever was, or 0."""
+        """Return the highest number that was ever added, or 0 if there was none."""
 
     def after(self, number: int, /) -> Iterator[tuple[int, K_co]]:
-        """The (number, item) pairs after `number`, the lowest first."""
+        """Iterate over the (number, item) pairs after `number`, in increasing order."""
 
 
 class View(Protocol):
-    """A table as it was at one moment."""
+    """A read-only view of a table's rows as they were when the view was created."""
 
     def read(self, rows_max: int) -> list[Any]:
-        """The next rows, oldest first; none when all were read."""
+        """Return the next rows, oldest first and at most `rows_max`.
+
+        Return an empty list once all rows have been read.
+        """
 
 
 class CopiedView:
-    """A copy of the references to all rows. A million take some ten milliseconds."""
+    """A view that copies the references to all of a table's rows up front. A million rows take about 10 ms."""
 
     def __init__(self, rows: Iterable[object]) -> None:
         self._rows = deque(rows)
@@ -213,59 +226,67 @@ class CopiedView:
 
 
 class TableView(Generic[K, Row]):
-    """A table as it was at one moment, read in parts and in order of creation while the table changes.
+    """A copy-on-write view of a table, which can be read in parts, oldest row first, while the table changes.
 
-    The table calls `keep` or `keep_gone` before each change. A row is set aside only at its first change, and only if
-    it is unread and older than the view. So memory and work follow the changes, not the table's size. `row_of` returns
-    a key's current row. It and `order` still belong to the table.
+    The table calls `save_before_replace` or `save_before_remove` for each change. The view saves a row only at its
+    first change, and only if the row is unread and existed when the view was created. The cost therefore depends on the
+    number of changes, and not on the table's size.
+
+    `order` is the table's live creation order, and `row_of` returns a key's current row.
     """
 
-    __slots__ = ("_aside", "_gone", "_last", "_order", "_read", "_row_of")
+    __slots__ = ("_aside", "_gone", "_last", "_order", "_read_up_to", "_row_of")
 
     def __init__(self, order: Numbered[K], row_of: Callable[[K], Row]) -> None:
         self._order = order
         self._row_of = row_of
         self._last = order.last()
-        self._read = 0
-        """Every row up to this number was read."""
+        self._read_up_to = 0
+        """The row number up to which the view has been read."""
         self._aside: dict[int, Row] = {}
-        """Number -> the row before its first change."""
+        """The saved original version of each unread row that has changed, by row number."""
         self._gone: list[int] = []
-        """A heap of the numbers in `_aside` whose rows were removed."""
+        """A heap of the numbers of the saved rows that have since been removed from the table."""
 
-    def keep(self, number: int, row: Row) -> None:
-        """The row is about to be replaced."""
-        if self._read < number <= self._last:
+    def save_before_replace(self, number: int, row: Row) -> None:
+        """Save a row that the table is about to replace, if the view still needs its original version."""
+        if self._read_up_to < number <= self._last:
             self._aside.setdefault(number, row)
 
-    def keep_gone(self, number: int, row: Row) -> None:
-        """The row is about to be removed."""
-        self.keep(number, row)
-        self.note_gone(number)
+    def save_before_remove(self, number: int, row: Row) -> None:
+        """Save a row that the table is about to remove, if the view still needs it."""
+        self.save_before_replace(number, row)
+        self.mark_removed(number)
 
-    def note_gone(self, number: int) -> None:
-        """A row that `keep` got is removed."""
-        if self._read < number <= self._last:
+    def mark_removed(self, number: int) -> None:
+        """Record that a row was removed from the table.
+
+        The row must already have been passed to `save_before_replace`.
+        """
+        if self._read_up_to < number <= self._last:
             heapq.heappush(self._gone, number)
 
     def read(self, rows_max: int) -> list[Row]:
-        """The next rows, oldest first; none when all were read. Costs what `rows_max` rows cost, whatever changed."""
+        """Return the next rows, oldest first and at most `rows_max`. Return an empty list once all rows have been read.
+
+        The cost depends on `rows_max`, and not on how much of the table has changed.
+        """
         part: list[Row] = []
         gone = self._gone
         aside = self._aside
         row_of = self._row_of
-        living = self._order.after(self._read)
-        number, key = next(living, NO_ROW)
+        current_rows = self._order.after(self._read_up_to)
+        number, key = next(current_rows, NO_ROW)
         while len(part) < rows_max:
             if gone and gone[0] < number:
-                self._read = heapq.heappop(gone)
-                part.append(aside.pop(self._read))
+                self._read_up_to = heapq.heappop(gone)
+                part.append(aside.pop(self._read_up_to))
             elif number <= self._last:
-                self._read = number
+                self._read_up_to = number
                 part.append(aside.pop(number) if number in aside else row_of(key))
-                number, key = next(living, NO_ROW)
+                number, key = next(current_rows, NO_ROW)
             else:
-                self._read = self._last
+                self._read_up_to = self._last
                 break
         return part
 
@@ -283,62 +304,75 @@ _hash_bytes = xxhash.xxh3_64_intdigest
 
 
 BACKLOG_MAX = 128
-"""After an entry, a table with so many changes catches up."""
+"""The number of pending changes at which a table processes them at the end of a log entry."""
 
 
 class DigestSum:
-    """Sum of all record hashes modulo 2**64: order-free, so it can follow every change in constant time."""
+    """The sum of all records' hashes, modulo 2**64.
+
+    A sum does not depend on the order of the records, so each change updates it in constant time.
+    """
 
     __slots__ = ("lagging", "total")
 
     def __init__(self) -> None:
         self.total = 0
         self.lagging: set[BaseTable] = set()
-        """The tables whose latest changes `total` may lack."""
+        """The tables that may have pending changes that are not yet included in `total`."""
 
     @property
     def value(self) -> int:
+        """The up-to-date sum. Reading it processes the pending changes of all tables."""
         while self.lagging:
             self.lagging.pop().catch_up()
         return self.total & DIGEST_MASK
 
     def keep_up(self) -> None:
-        """Call it after each entry. It bounds the memory of the changes that wait, and the time that `value` takes."""
+        """Process the pending changes of each table that has many of them. Call this after each log entry.
+
+        This limits both the memory that pending changes use and the time that reading `value` takes.
+        """
         for table in self.lagging:
             table.keep_up()
 
 
 class BaseTable(ABC):
-    """What all tables share: their declaration, a part in the digest, and at most one view."""
+    """The base class of all tables.
+
+    A table has a number and a row type, contributes to the digest, and supports views.
+    """
 
     ROWS_PER_PART_MAX: ClassVar[int | None] = None
-    """Set where rows are large, so that a snapshot puts fewer of them into a chunk."""
+    """The maximum number of rows in one snapshot chunk, for tables with large rows. None means the default limit."""
     VIEW_IS_WRITTEN: ClassVar[bool] = False
-    """A snapshot takes the rows of a view as they are. That spares the large tables `Record.written`."""
+    """True if the table's view returns rows that are already serialised, so that a snapshot skips `Record.written`."""
 
     def __init__(self, digest: DigestSum, number: int, row_type: object, *, salt: int | None = None) -> None:
-        """`number` marks the table's chunks in snapshots, and is never reused. By default it salts the digest, too."""
+        """Create a table. `number` identifies the table's chunks in snapshots, and must never be reused.
+
+        `salt` seeds the hashes of the rows, and defaults to `number`.
+        """
         self.number = number
         self.row_type = row_type
-        """What a row of a snapshot is decoded as."""
+        """The type as which this table's rows are decoded from a snapshot."""
         self._digest = digest
         self._salt = number if salt is None else salt
         self._view: TableView[Any, Any] | None = None
 
     @abstractmethod
     def catch_up(self) -> None:
-        """Do the work that waits."""
+        """Process all pending changes, so that the digest includes them."""
 
     @abstractmethod
     def keep_up(self) -> None:
-        """Catch up if much work waits."""
+        """Process the pending changes if there are many of them."""
 
     @abstractmethod
     def view(self) -> View:
-        """The table as it is now, to be read while it changes."""
+        """Return a view of the table's current rows, which stays the same while the table changes."""
 
     def forget_view(self) -> None:
-        """End the upkeep that a view costs."""
+        """Close the table's view, so that changed rows are no longer saved for it."""
         self._view = None
 
     def _open_view(self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
@@ -349,7 +383,7 @@ class BaseTable(ABC):
 
 
 class PlainTable(BaseTable, Generic[K, R]):
-    """Immutable records by key."""
+    """A table that stores immutable records by key in a dictionary."""
 
     def __init__(
         self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
@@ -357,10 +391,14 @@ class PlainTable(BaseTable, Generic[K, R]):
         super().__init__(digest, number, row_type, salt=salt)
         self.key_of = key_of
         self.rows: dict[K, R] = {}
-        """For reading only, where a method call would cost too much."""
+        """The records by key.
+
+        Hot paths read this dictionary directly to avoid a method call, but must not modify it.
+        """
         self._added: list[R] = []
+        """The records whose hashes have yet to be added to the digest."""
         self._removed: list[R] = []
-        """What the digest still lacks, and what it still has."""
+        """The records whose hashes have yet to be subtracted from the digest."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -399,12 +437,15 @@ class PlainTable(BaseTable, Generic[K, R]):
         return self.pop(key) if key in self.rows else None
 
     def every(self, step: int, start: int) -> Iterator[K]:
-        """Every `step`-th key from position `start`, which is below `step`. Read before anything changes."""
+        """Iterate over every `step`-th key, beginning at position `start`, which must be less than `step`.
+
+        Do not modify the table while iterating.
+        """
         return islice(self.rows, start, None, step)
 
     @override
     def catch_up(self) -> None:
-        self._digest.total += self._hashes(self._added) - self._hashes(self._removed)
+        self._digest.total += self._sum_record_hashes(self._added) - self._sum_record_hashes(self._removed)
         self._added = []
         self._removed = []
 
@@ -417,8 +458,8 @@ class PlainTable(BaseTable, Generic[K, R]):
     def view(self) -> View:
         return CopiedView(self.rows.values())
 
-    def _hashes(self, records: Sequence[R]) -> int:
-        """Their part in the digest."""
+    def _sum_record_hashes(self, records: Sequence[R]) -> int:
+        """Return the sum of the records' hashes, which is their contribution to the digest."""
         rows = [each.written() for each in records] if records and records[0].FIELDS_ALWAYS else records
         return _sum_of_hashes(map(_encode, rows), self._salt)
 
@@ -428,7 +469,7 @@ def _sum_of_hashes(rows: Iterable[bytes], salt: int) -> int:
 
 
 class Table(PlainTable[K, R]):
-    """Each row also has a rising number, after which a list or a view can resume."""
+    """A table whose rows also have increasing numbers, so that a paginated list or a view can resume after any row."""
 
     def __init__(
         self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
@@ -441,30 +482,35 @@ class Table(PlainTable[K, R]):
     def put(self, key: K, record: R) -> None:
         old = self.rows.get(key)
         if old is None:
-            self._order.append(self._number(key, record), key)
+            self._order.append(self._get_or_assign_number(key, record), key)
         elif self._view is not None:
-            self._view.keep(self._number(key, old), old)
+            self._view.save_before_replace(self._get_or_assign_number(key, old), old)
         PlainTable.put(self, key, record)
 
     @override
     def pop(self, key: K) -> R:
         record = PlainTable.pop(self, key)
-        number = self._numbers.pop(key, 0) or self._number(key, record)
+        number = self._numbers.pop(key, 0) or self._get_or_assign_number(key, record)
         if self._view is not None:
-            self._view.keep_gone(number, record)
+            self._view.save_before_remove(number, record)
         self._order.remove(number)
         return record
 
     def last(self) -> int:
-        """The highest number there ever was, or 0."""
+        """Return the highest row number that was ever assigned, or 0 if there was none."""
         return self._current_order().last()
 
     def after(self, number: int) -> Iterator[tuple[int, K]]:
-        """Numbers and keys of what was inserted after `number`, oldest first. Read before anything changes."""
+        """Iterate over the (number, key) pairs after `number`, oldest first.
+
+        Do not modify the table while iterating.
+        """
         return self._current_order().after(number)
 
     def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
-        """These numbers, each with its row, which must exist. Read before anything changes."""
+        """Iterate over (number, record) for the given row numbers, which must exist. Do not modify the table while
+        iterating.
+        """
         rows = self.rows
         return ((number, rows[key]) for number, key in self._current_order().at_each(numbers))
 
@@ -473,12 +519,12 @@ class Table(PlainTable[K, R]):
         return self._current_order().every(step, start)
 
     def first(self) -> tuple[K, R] | None:
-        """The oldest entry, or None."""
+        """Return the oldest (key, record) pair, or None if the table is empty."""
         first = self._order.first() or self._current_order().first()
         return None if first is None else (first[1], self.rows[first[1]])
 
     def keep(self, key: K, record: R, most: int) -> None:
-        """Put a record, and drop the oldest rows beyond `most`."""
+        """Store a record, and then evict the oldest rows until the table has at most `most` rows."""
         self.put(key, record)
         while len(self.rows) > most and (first := self.first()):
             self.pop(first[0])
@@ -488,20 +534,27 @@ class Table(PlainTable[K, R]):
         return self._open_view(self._order, self.rows.__getitem__)
 
     def _current_order(self) -> CreationOrder[K]:
+        """Return the rows' creation order.
+
+        A subclass that defers numbering its rows brings the order up to date first.
+        """
         return self._order
 
-    def _number(self, key: K, _record: R, /) -> int:
-        """The row's number. A new row gets the next one."""
+    def _get_or_assign_number(self, key: K, _record: R, /) -> int:
+        """Return the row's number. If the row is new, assign it the next number."""
         return self._numbers.setdefault(key, self._order.last() + 1)
 
 
 class TallyTable(PlainTable[K, R]):
-    """Counters, of which one changes with nearly every operation. Of a row's changes, only the last is hashed."""
+    """A table of counters that change with nearly every operation.
+
+    To save time, the intermediate values of a row that changes repeatedly are not hashed.
+    """
 
     def __init__(self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K]) -> None:
         super().__init__(digest, number, row_type, key_of)
         self._counted: dict[K, R] = {}
-        """The changed rows, as the digest still has them."""
+        """For each row with pending changes, the version that was queued for the digest at its first change."""
 
     @override
     def put(self, key: K, record: R) -> None:
@@ -525,19 +578,20 @@ class TallyTable(PlainTable[K, R]):
 
 
 ROW_BYTES = 400
-"""What the objects and index entries of one record take beside its text."""
+"""The estimated memory of one record's Python objects and index entries, excluding its text."""
 ITEM_BYTES = 170
-"""What the objects of one label, parameter or event take beside their text."""
+"""The estimated memory of the Python objects of one label, parameter or event, excluding its text."""
 SAMPLED_ROWS = 200
 WEIGHT_BITS = 32
 WEIGHT_MASK = (1 << WEIGHT_BITS) - 1
 
 
 class HistoryTable(Table[K, R]):
-    """Records of what has ended, with an estimate of their memory that is the same on every node.
+    """A table of history records, such as ended leases, with a memory estimate that is the same on every node.
 
-    A full table loses a row for each new one. So that a row need not be encoded again then, its entry in `_numbers`
-    also has its weight and its hash. They share one integer, which takes 110 bytes less than a tuple.
+    A full table evicts one row for each new row. To avoid encoding a row again when it is evicted, its entry in
+    `_numbers` also stores its estimated size (its weight) and its hash. The three values are packed into one integer,
+    which takes 110 bytes less than a tuple.
     """
 
     def __init__(
@@ -546,10 +600,11 @@ class HistoryTable(Table[K, R]):
         super().__init__(digest, number, row_type, key_of, salt=salt)
         self._size_bytes = 0
         self._new: list[K] = []
-        """The keys that have no number, weight and hash yet."""
+        """The keys of the new rows whose number, size and hash have not been computed yet."""
 
     @property
     def size_bytes(self) -> int:
+        """The estimated memory of all rows."""
         if self._new:
             self.catch_up()
         return self._size_bytes
@@ -567,9 +622,9 @@ class HistoryTable(Table[K, R]):
     def pop(self, key: K) -> R:
         self.catch_up()
         record = self.rows.pop(key)
-        number = self._uncount(key)
+        number = self._subtract_from_totals(key)
         if self._view is not None:
-            self._view.keep_gone(number, record)
+            self._view.save_before_remove(number, record)
         self._order.remove(number)
         return record
 
@@ -578,9 +633,9 @@ class HistoryTable(Table[K, R]):
         if self._new:
             keys = self._new
             self._new = []
-            numbers = self._numbers_for(keys)
+            numbers = self._numbers_for_new_rows(keys)
             self._order.extend(numbers, keys)
-            self._count(numbers, keys)
+            self._add_to_totals(numbers, keys)
 
     @override
     def keep_up(self) -> None:
@@ -588,15 +643,17 @@ class HistoryTable(Table[K, R]):
             self.catch_up()
 
     def shrink(self, bytes_max: int, rows_max: int) -> None:
-        """Drop the oldest rows, at most `rows_max`, until the rest weigh no more than `bytes_max`."""
+        """Evict the oldest rows until the table's estimated size is at most `bytes_max`, but no more than `rows_max`
+        rows.
+        """
         dropped = 0
         for number, key in self.after(0):
             if self._size_bytes <= bytes_max or dropped == rows_max:
                 break
             record = self.rows.pop(key)
-            self._uncount(key)
+            self._subtract_from_totals(key)
             if self._view is not None:
-                self._view.keep_gone(number, record)
+                self._view.save_before_remove(number, record)
             dropped += 1
         self._order.remove_oldest(dropped)
 
@@ -605,29 +662,30 @@ class HistoryTable(Table[K, R]):
         self.catch_up()
         return self._order
 
-    def _numbers_for(self, keys: Sequence[K]) -> Sequence[int]:
+    def _numbers_for_new_rows(self, keys: Sequence[K]) -> Sequence[int]:
         first = self._order.last() + 1
         return range(first, first + len(keys))
 
     def _replace(self, key: K, record: R) -> None:
         self.catch_up()
-        number = self._uncount(key)
+        number = self._subtract_from_totals(key)
         if self._view is not None:
-            self._view.keep(number, self.rows[key])
+            self._view.save_before_replace(number, self.rows[key])
         self.rows[key] = record
-        self._count((number,), (key,))
+        self._add_to_totals((number,), (key,))
 
-    def _count(self, numbers: Sequence[int], keys: Sequence[K]) -> None:
+    def _add_to_totals(self, numbers: Sequence[int], keys: Sequence[K]) -> None:
+        """Add rows to the table's size and to the digest, and store each row's packed number, size and hash."""
         records = tuple(map(self.rows.__getitem__, keys))
-        rows, weights = (_weigh_tombstones if self.row_type is Tombstone else weigh)(records)
+        rows, weights = _weigh_tombstones(records) if self.row_type is Tombstone else weigh(records)
         hashes = list(map(_hash_bytes, rows, repeat(self._salt)))
         for key, number, weight, hashed in zip(keys, numbers, weights, hashes, strict=True):
             self._numbers[key] = (number << WEIGHT_BITS | weight) << HASH_BITS | hashed
         self._size_bytes += sum(weights)
         self._digest.total += sum(hashes)
 
-    def _uncount(self, key: K) -> int:
-        """Take a row out of the size and the digest, and return its number."""
+    def _subtract_from_totals(self, key: K) -> int:
+        """Subtract a row from the table's size and from the digest, and return the row's number."""
         entry = self._numbers.pop(key)
         self._digest.total -= entry & DIGEST_MASK
         entry >>= HASH_BITS
@@ -636,129 +694,145 @@ class HistoryTable(Table[K, R]):
 
 
 def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
-    """The rows and weights of records of one type. FORMAT: weights decide what is evicted, so all nodes must agree."""
+    """Encode records of one type, and return the encoded rows and the estimated memory of each.
+
+    FORMAT: the estimates decide which rows are evicted, so all nodes must compute the same values.
+    """
     written = [each.written() for each in records]
     rows = list(map(_encode, written))
     kind: type = type(records[0]) if records else Record
     if kind is Chronicle:
-        more = [_of_events(events) for _, _, events in written]
+        overheads = [_estimate_events_overhead(events) for _, _, events in written]
     else:
-        items = _items_of_tombstone if kind is Tombstone else _labels
-        more = [
-            _unwritten_bytes(kind, len(fields)) + ITEM_BYTES * items(each)
+        count_items = _count_labels_and_parameters if kind is Tombstone else _count_labels
+        overheads = [
+            _omitted_fields_bytes(kind, len(fields)) + ITEM_BYTES * count_items(each)
             for each, fields in zip(records, written, strict=True)
         ]
-    return rows, [ROW_BYTES + len(row) + each for row, each in zip(rows, more, strict=True)]
+    return rows, [ROW_BYTES + len(row) + each for row, each in zip(rows, overheads, strict=True)]
 
 
 _weigh_tombstones = lru_cache(maxsize=1)(weigh)
-"""Two tables get the same ones."""
+"""`weigh` with its last result cached, because the tables `tombstones` and `deletions` receive the same records."""
 
 
-def _of_events(events: Sequence[Sequence[object]]) -> int:
+def _estimate_events_overhead(events: Sequence[Sequence[object]]) -> int:
+    """Return the estimated memory of a chronicle's events beyond their encoded size."""
     weight = 0
     for fields in events:
-        weight += ITEM_BYTES + _unwritten_bytes(Event, len(fields))
+        weight += ITEM_BYTES + _omitted_fields_bytes(Event, len(fields))
     return weight
 
 
-def _labels(record: Record) -> int:
+def _count_labels(record: Record) -> int:
     return len(getattr(record, "labels", ()))
 
 
-def _items_of_tombstone(record: Any) -> int:
+def _count_labels_and_parameters(record: Any) -> int:
     if record.steps is None:
         return len(record.labels) + len(record.cleanup.parameters)
     return len(record.labels) + sum(len(each.parameters) for each in record.steps.cleanups)
 
 
 @cache
-def _unwritten_bytes(kind: type[Record], written: int) -> int:
-    """The size of the fields that are weighed although they are not written, since they have their defaults."""
+def _omitted_fields_bytes(kind: type[Record], written: int) -> int:
+    """Return the encoded size of the trailing default fields that a record omits, but that count towards its estimate.
+
+    `written` is the number of fields that the record does encode.
+    """
     return sum(len(_encode(each.default)) for each in msgspec.structs.fields(kind)[written : kind.FIELDS_WEIGHED])
 
 
 def sampled_bytes(table: PlainTable[Any, Any]) -> int:
-    """An estimate of a table's memory, from evenly spread rows."""
-    _, sample = weigh([table.rows[key] for key in table.every(len(table) // SAMPLED_ROWS | 1, 0)])
+    """Estimate a table's memory from an evenly spaced sample of its rows."""
+    step = (len(table) // SAMPLED_ROWS) | 1  # The step is always odd, and so never 0.
+    _, sample = weigh([table.rows[key] for key in table.every(step, 0)])
     return len(table) * sum(sample) // max(1, len(sample))
 
 
 class LargeHistoryTable(HistoryTable[K, R]):
+    """A history table whose rows can be large, so that fewer of them fit into a snapshot chunk."""
+
     ROWS_PER_PART_MAX = 250
-    """A row may take 160 KB, and a chunk must stay readable."""
+    """The maximum number of rows per snapshot chunk. A row can take 160 KB, and an oversized chunk cannot be loaded."""
 
 
 class DeletionTable(LargeHistoryTable[int, Tombstone]):
-    """Tombstones under their own numbers, which are the same on every node: so a list resumes at any of them."""
+    """The records of cleaned resources (tombstones), keyed by their `number`.
+
+    That key is also the row number, and is the same on every node, so a paginated list can resume on any node.
+    """
 
     @override
-    def _numbers_for(self, keys: Sequence[int]) -> Sequence[int]:
+    def _numbers_for_new_rows(self, keys: Sequence[int]) -> Sequence[int]:
         return keys
 
 
-_times = attrgetter("token", "ttl_ms", "deadline_ms")
+_token_and_times = attrgetter("token", "ttl_ms", "deadline_ms")
 
 
 class DeadlineTable(Table[K, D]):
-    """Leases or sessions, which are prolonged far more often than anything else happens to them.
+    """A table of leases or sessions, optimised for renewals, which are by far their most frequent change.
 
-    A record's hash is the sum of two: one over what stays, one over what a prolongation changes, together with the
-    token, which no two records share. So a prolongation needs to hash three numbers instead of the whole record.
-    A row's number is its token.
+    A record's hash is the sum of two hashes. One covers the fields that a renewal leaves unchanged. The other covers
+    the TTL, the deadline and the record's unique token. A renewal therefore hashes only three numbers instead of the
+    whole record. A row's number is its token.
     """
 
     def fill(self, keys: Sequence[K], tokens: Sequence[int], rows: Sequence[D]) -> None:
-        """Bulk `put`, in order of tokens. Raises ValueError for a duplicate."""
+        """Add many records from a snapshot, sorted by token. Raises ValueError if a key appears twice."""
         before = len(self.rows)
         self.rows.update(zip(keys, rows, strict=True))
         if len(self.rows) != before + len(rows):
             raise ValueError("a lease or session appears twice")
-        self._digest.total += self._hashes(rows)
+        self._digest.total += self._sum_record_hashes(rows)
         self._order.extend(tokens, keys)
 
     def prolong(self, changed: dict[K, D]) -> None:
-        """Replace records by ones that differ in TTL and deadline only."""
+        """Replace records with renewed versions, which may differ only in their TTL and deadline."""
         rows = self.rows
         salt = self._salt
         change = 0
         if self._view is not None:
             for key in changed:
-                self._view.keep(rows[key].token, rows[key])
+                self._view.save_before_replace(rows[key].token, rows[key])
         for key, record in changed.items():
-            old, rows[key] = rows[key], record
+            old = rows[key]
+            rows[key] = record
             token = record.token
             change += _hash_bytes(_encode((token, record.ttl_ms, record.deadline_ms)), salt)
             change -= _hash_bytes(_encode((token, old.ttl_ms, old.deadline_ms)), salt)
         self._digest.total += change
 
     @override
-    def _number(self, key: K, record: D) -> int:
+    def _get_or_assign_number(self, key: K, record: D) -> int:
         return record.token
 
     @override
-    def _hashes(self, records: Sequence[D]) -> int:
+    def _sum_record_hashes(self, records: Sequence[D]) -> int:
         rest = [replace(each, ttl_ms=0, deadline_ms=0).written() for each in records]
-        return _sum_of_hashes(map(_encode, chain(map(_times, records), rest)), self._salt)
+        return _sum_of_hashes(map(_encode, chain(map(_token_and_times, records), rest)), self._salt)
 
 
 # -- The table of resources --------------------------------------------------------------------------------------------
-# Resources are seldom read, and objects would take three times the memory. So they are stored as the bytes that the
-# digest and snapshots use, under their generations. A name leads to its generation, and indexes need only that number.
+# Resources are stored encoded, as the bytes that the digest and snapshots use, because they are seldom read and objects
+# would take three times the memory. The rows are keyed by generation. A separate map leads from each name to its
+# generation, so indexes need to store only that number.
 #
-# A written row omits repetitions of its name, which parameters and target often contain (`_packed`). Rows from a
-# snapshot stay in one block, because packing them would take a tenth of a restart. A block is split up once most of its
-# rows are replaced or gone, so that a few rows never hold the memory of many.
+# A resource's parameters and target often repeat its name, so `_packed` stores the name only once per row. Rows from a
+# snapshot are instead stored unpacked in shared blocks, because packing them would take a tenth of a restart's time.
+# A block is split into separate rows once most of its rows are obsolete, so that a few rows never pin a whole block.
 
 NAME_LENGTH_BYTES = 2
 NO_NAME = bytes(NAME_LENGTH_BYTES)
+"""The prefix of a row that is stored without packing: a name length of 0."""
 MARK_BYTE = 0xC1
 MARK = bytes((MARK_BYTE,))
-"""Replaces the name in a packed row. It is invalid in UTF-8, but may occur in a number."""
+"""The placeholder for the resource's name in a packed row. This byte is invalid in UTF-8, but may occur in a number."""
 
 
 class _RowBlock:
-    """A block of consecutive rows from a snapshot."""
+    """Consecutive encoded resources from a snapshot, stored in a single byte string."""
 
     __slots__ = ("_ends", "_numbers", "_rows", "left")
 
@@ -767,24 +841,25 @@ class _RowBlock:
         self._rows = b"".join(rows)
         self._ends = array("I", accumulate(map(len, rows), initial=0))
         self.left = len(rows)
-        """How many of its rows are still current."""
+        """The number of rows in the block that have not been replaced or removed."""
 
     def __getitem__(self, number: int) -> bytes:
-        place = bisect_left(self._numbers, number)
-        return self._rows[self._ends[place] : self._ends[place + 1]]
+        position = bisect_left(self._numbers, number)
+        return self._rows[self._ends[position] : self._ends[position + 1]]
 
     @property
     def span(self) -> tuple[int, int]:
-        """The first and the last number."""
+        """The generations of the block's first and last row."""
         return self._numbers[0], self._numbers[-1]
 
     @property
     def is_sparse(self) -> bool:
+        """True if more than half of the block's rows have been replaced or removed."""
         return 2 * self.left < len(self._numbers)
 
 
 class ResourceRows:
-    """Encoded resources by generation. Reads return exactly the bytes that were put."""
+    """Compact storage for encoded resources, keyed by generation. A read returns exactly the bytes that were stored."""
 
     __slots__ = ("_order",)
 
@@ -792,54 +867,59 @@ class ResourceRows:
         self._order: CreationOrder[bytes | _RowBlock] = CreationOrder()
 
     def extend(self, numbers: Sequence[int], names: Iterable[str], rows: Iterable[bytes]) -> None:
-        """Append rows. The numbers must rise."""
+        """Pack and append rows. Their numbers must be increasing."""
         self._order.extend(numbers, list(map(_packed, names, rows)))
 
     def fill(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
-        """As `extend`, for rows from a snapshot."""
+        """Append rows from a snapshot as one block, without packing them. Their numbers must be increasing."""
         self._order.extend(numbers, [_RowBlock(numbers, rows)] * len(rows))
 
     def at(self, number: int) -> bytes:
-        """The row under this number, which must be there."""
+        """Return the encoded row with this number, which must exist."""
         return _whole(number, self._order.at(number))
 
     def at_each(self, numbers: Iterable[int]) -> Iterator[tuple[int, bytes]]:
-        """These numbers, each with its row. Read before anything changes."""
-        return ((each, _whole(each, kept)) for each, kept in self._order.at_each(numbers))
+        """Iterate over (number, encoded row) for the given numbers. Do not modify the rows while iterating."""
+        return ((each, _whole(each, stored)) for each, stored in self._order.at_each(numbers))
 
     def replace(self, number: int, name: str, row: bytes) -> bytes:
         """Replace the row under an existing number, and return the old one."""
-        if type(old := self._order.replace(number, _packed(name, row))) is _RowBlock:
-            self._leave(old)
+        old = self._order.replace(number, _packed(name, row))
+        if type(old) is _RowBlock:
+            self._release_block_row(old)
         return _whole(number, old)
 
     def remove(self, number: int) -> bytes:
-        if type(old := self._order.remove(number)) is _RowBlock:
-            self._leave(old)
+        old = self._order.remove(number)
+        if type(old) is _RowBlock:
+            self._release_block_row(old)
         return _whole(number, old)
 
     def last(self) -> int:
-        """The highest number there ever was, or 0."""
+        """Return the highest number that was ever stored, or 0 if there was none."""
         return self._order.last()
 
     def after(self, number: int) -> Iterator[tuple[int, bytes]]:
-        """The (number, row) pairs after `number`, the lowest first. Read before anything changes."""
-        return ((each, _whole(each, kept)) for each, kept in self._order.after(number))
+        """Iterate over the (number, encoded row) pairs after `number`, in order. Do not modify the rows while
+        iterating.
+        """
+        return ((each, _whole(each, stored)) for each, stored in self._order.after(number))
 
-    def _leave(self, kept: _RowBlock) -> None:
-        """Account for a replaced or removed row, and split up its block if that is now sparse."""
-        kept.left -= 1
-        if kept.left and kept.is_sparse:
-            first, last = kept.span
-            near = takewhile(lambda entry: entry[0] <= last, self._order.after(first - 1))
-            for number in [number for number, other in near if other is kept]:
-                self._order.replace(number, NO_NAME + kept[number])
+    def _release_block_row(self, block: _RowBlock) -> None:
+        """Count one of a block's rows as obsolete. If most of them are, store the remaining rows separately."""
+        block.left -= 1
+        if block.left and block.is_sparse:
+            first, last = block.span
+            in_span = takewhile(lambda entry: entry[0] <= last, self._order.after(first - 1))
+            remaining = [number for number, stored in in_span if stored is block]
+            for number in remaining:
+                self._order.replace(number, NO_NAME + block[number])
 
 
 def _packed(name: str, row: bytes) -> bytes:
-    """Put the name in front of the row, and replace each occurrence with `MARK`.
+    """Compress an encoded resource by storing its name once, as a prefix, and replacing each occurrence with `MARK`.
 
-    If that saves nothing, or the row contains the mark already, the row follows `NO_NAME` unchanged.
+    If that would save no space, or the row already contains `MARK`, return the unchanged row with the prefix `NO_NAME`.
     """
     text = name.encode()
     rest = row.replace(text, MARK)
@@ -848,14 +928,15 @@ def _packed(name: str, row: bytes) -> bytes:
     return len(text).to_bytes(NAME_LENGTH_BYTES) + text + rest
 
 
-def _whole(number: int, kept: bytes | _RowBlock) -> bytes:
-    """Unpack the row under this number."""
-    if isinstance(kept, _RowBlock):
-        return kept[number]
-    rest = NAME_LENGTH_BYTES + (kept[0] << 8 | kept[1])
-    if rest == NAME_LENGTH_BYTES:
-        return kept[rest:]
-    return kept[rest:].replace(MARK, kept[NAME_LENGTH_BYTES:rest])
+def _whole(number: int, stored: bytes | _RowBlock) -> bytes:
+    """Return the original encoded resource from its stored form, which is either a packed row or a block of rows."""
+    if isinstance(stored, _RowBlock):
+        return stored[number]
+    # The first two bytes are the length of the name, big-endian.
+    row_start = NAME_LENGTH_BYTES + (stored[0] << 8 | stored[1])
+    if row_start == NAME_LENGTH_BYTES:
+        return stored[row_start:]
+    return stored[row_start:].replace(MARK, stored[NAME_LENGTH_BYTES:row_start])
 
 
 _DOUBLED_SLASHES = re.compile(r"(?<!:)//+")
@@ -865,16 +946,19 @@ _name = attrgetter("name")
 
 NO_NAMES: Mapping[str, int] = {}
 DECODED_BYTES_MAX = 2 << 20
-"""When the rows of the decoded resources take more, all are dropped. That is some 10,000 of the usual size."""
+"""The encoded size of the cached resources above which the cache is cleared. About 10,000 typical resources fit."""
 UNWRITTEN_MAX = 1_024
-"""After an entry, so many changed resources are written. That holds the loop for a few milliseconds."""
+"""The number of changed resources at which they are encoded at the end of a log entry.
+
+Encoding this many blocks the event loop for a few milliseconds.
+"""
 
 
 class ResourceTable(BaseTable):
-    """Resources by (namespace, name). Returned records are immutable, and the caller may keep them.
+    """The table of resources, keyed by (namespace, name). Returned records are immutable, so callers may retain them.
 
-    Most resources change several times, and are gone a few seconds later. So the latest ones stay decoded, and a state
-    that passes quickly is never written.
+    Most resources change several times and are removed within seconds. Recently used resources are therefore cached as
+    objects, and a short-lived version of a resource is usually never encoded.
     """
 
     VIEW_IS_WRITTEN = True
@@ -882,25 +966,30 @@ class ResourceTable(BaseTable):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, msgspec.Raw)
         self._generations: dict[str, dict[str, int]] = {}
-        """Namespace -> name -> generation."""
+        """The generation of each resource, by namespace and name."""
         self._names: SortedSets[str, str] = SortedSets()
-        """By namespace."""
+        """The sorted resource names of each namespace, for searches by prefix."""
         self._lookalikes = HashedNumbers()
-        """Hash of a folded name -> the generation of one resource whose name folds to it, and is not folded itself."""
+        """An index for finding similar names: the hash of a normalised name -> the generation of one resource.
+
+        Only resources whose name differs from its normalised form are indexed.
+        """
         self._rows = ResourceRows()
         self._length = 0
         self._size_bytes = 0
         self._decoded: dict[ResourceKey, Resource] = {}
-        """The resources that were read or put lately, among them all of `_new` and `_changed`."""
+        """The cache of recently read or stored resources. It includes every resource in `_new` and `_changed`."""
         self._decoded_bytes = 0
         self._new: dict[int, Resource] = {}
+        """The resources that have no encoded row yet, and are not in `_names` yet, by generation."""
         self._changed: dict[int, Resource] = {}
+        """The resources whose encoded row is out of date, by generation."""
         self._gone: list[Resource] = []
-        """Those whose stored row is missing, out of date, or left over. `_names` lags with them."""
+        """The removed resources whose encoded row and entry in `_names` have yet to be deleted."""
 
     @property
     def size_bytes(self) -> int:
-        """An estimate of the table's memory."""
+        """The estimated memory of the table."""
         self.catch_up()
         return self._size_bytes
 
@@ -911,75 +1000,89 @@ class ResourceTable(BaseTable):
         return key[1] in self._generations.get(key[0], ())
 
     def __iter__(self) -> Iterator[ResourceKey]:
-        """In order of creation, like every iterator of this table."""
+        """Iterate over the resources' keys in order of creation."""
         return (key for key, _ in self.items())
 
     def get(self, key: ResourceKey) -> Resource | None:
-        return self._decoded.get(key) or self._read(key)
+        return self._decoded.get(key) or self._load_into_cache(key)
 
     def __getitem__(self, key: ResourceKey) -> Resource:
-        if (resource := self._decoded.get(key) or self._read(key)) is None:
+        resource = self._decoded.get(key) or self._load_into_cache(key)
+        if resource is None:
             raise KeyError(key)
         return resource
 
-    def _read(self, key: ResourceKey) -> Resource | None:
-        if key[1] not in (named := self._generations.get(key[0], NO_NAMES)):
+    def _load_into_cache(self, key: ResourceKey) -> Resource | None:
+        """Decode a resource, add it to the cache and return it. Return None if the resource does not exist."""
+        generation_by_name = self._generations.get(key[0], NO_NAMES)
+        if key[1] not in generation_by_name:
             return None
         if self._decoded_bytes > DECODED_BYTES_MAX:
-            self._forget_decoded()
-        row = self._rows.at(named[key[1]])
+            self._clear_cache()
+        row = self._rows.at(generation_by_name[key[1]])
         self._decoded_bytes += len(row)
         resource = self._decoded[key] = _decode(row)
         return resource
 
-    def _forget_decoded(self) -> None:
+    def _clear_cache(self) -> None:
         self.catch_up()
         self._decoded = {}
         self._decoded_bytes = 0
 
     def of_generation(self, generation: int) -> Resource:
-        """The resource of this generation, which must exist."""
+        """Return the resource with this generation, which must exist."""
         self.catch_up()
         return _decode(self._rows.at(generation))
 
     def of_generations(
         self, generations: Iterable[int], prefix: str = "", labels: Labels = ()
     ) -> Iterator[tuple[int, Resource | None]]:
-        """These generations, each with its resource. Read before anything changes.
+        """Iterate over (generation, resource) for the given generations. Do not modify the table while iterating.
 
-        None stands for one whose row shows, without being decoded, that it does not match the prefix and labels.
+        `prefix` and `labels` are a quick filter. If the encoded row cannot match them, it is not decoded, and the
+        resource is None. A resource that is returned may still not match.
         """
         self.catch_up()
         part = _encode(labels[0]) if labels else prefix.encode()
         return ((each, _decode(row) if part in row else None) for each, row in self._rows.at_each(generations))
 
     def mentioning(self, text: str) -> list[Resource]:
-        """The resources whose rows contain this text, oldest first. No other row is decoded."""
+        """Return the resources whose encoded row contains this text, oldest first.
+
+        Only the matching rows are decoded.
+        """
         self.catch_up()
         part = text.encode()
         return [_decode(row) for _, row in self._rows.after(0) if part in row]
 
     def with_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
-        """The generations whose names begin with `prefix`, in no order; None if there are more than `most`."""
-        self._write_new()
-        named = self._generations.get(namespace, {})
+        """Return the generations of the resources whose names begin with `prefix`, or None if there are more than
+        `most`.
+
+        The order of the result is unspecified.
+        """
+        self._flush_additions_and_removals()
+        generation_by_name = self._generations.get(namespace, {})
         longer = takewhile(lambda name: name.startswith(prefix), self._names.after(namespace, prefix))
-        names = [*([prefix] if prefix in named else ()), *islice(longer, most + 1)]
-        return [named[name] for name in names] if len(names) <= most else None
+        names = [prefix] if prefix in generation_by_name else []
+        names += islice(longer, most + 1)
+        return [generation_by_name[name] for name in names] if len(names) <= most else None
 
     def lookalike(self, namespace: str, name: str) -> str:
-        """Another resource's name that people would take for this one, or "".
+        """Return the name of another resource that is easily confused with `name`, or "" if there is none.
 
-        A hint for people, which `apply` never reads: it depends on the node's version of Unicode.
+        The result is only a hint for users. `apply` must never use it, because it depends on the node's Unicode
+        version.
         """
-        folded = _folded(name)
-        if folded != name and (namespace, folded) in self:
-            return folded
-        generation = self._lookalikes.get(_hash_name(namespace, folded))
-        if generation is None or generation == self._generation((namespace, name)):
+        normalized = _normalize_name(name)
+        if normalized != name and (namespace, normalized) in self:
+            return normalized
+        generation = self._lookalikes.get(_hash_name(namespace, normalized))
+        if generation is None or generation == self._find_generation((namespace, name)):
             return ""
         other = self.of_generation(generation)
-        return other.name if (other.namespace, _folded(other.name)) == (namespace, folded) else ""
+        is_match = (other.namespace, _normalize_name(other.name)) == (namespace, normalized)
+        return other.name if is_match else ""
 
     def values(self) -> Iterator[Resource]:
         return (resource for _, resource in self.after(0))
@@ -988,77 +1091,91 @@ class ResourceTable(BaseTable):
         return (((each.namespace, each.name), each) for _, each in self.after(0))
 
     def put(self, key: ResourceKey, resource: Resource) -> None:
-        """Add a resource, or replace it by a later revision of the same generation."""
+        """Add a resource, or replace it with a later revision of the same generation."""
         generation = resource.generation
-        if key in self._decoded or self._read(key):
-            (self._new if generation in self._new else self._changed)[generation] = resource
+        if key in self._decoded or self._load_into_cache(key):
+            if generation in self._new:
+                self._new[generation] = resource
+            else:
+                self._changed[generation] = resource
         else:
             namespace, name = key
             self._generations.setdefault(namespace, {})[name] = generation
             self._new[generation] = resource
             self._length += 1
-            if (folded := _folded(name)) != name:
-                self._lookalikes.add(_hash_name(namespace, folded), generation)
+            if (normalized := _normalize_name(name)) != name:
+                self._lookalikes.add(_hash_name(namespace, normalized), generation)
         self._decoded[key] = resource
         self._digest.lagging.add(self)
 
     @override
     def catch_up(self) -> None:
-        self._write_new()
+        self._flush_additions_and_removals()
         if self._changed:
             changed = self._changed
             self._changed = {}
             rows = [_encode(each.written()) for each in changed.values()]
-            self._count(changed, list(map(self._rows.replace, changed, map(_name, changed.values()), rows)), rows)
+            old_rows = list(map(self._rows.replace, changed, map(_name, changed.values()), rows))
+            self._account_for_rows(changed, old_rows, rows)
 
     @override
     def keep_up(self) -> None:
         if len(self._changed) >= UNWRITTEN_MAX:
             self.catch_up()
         elif len(self._new) + len(self._gone) >= BACKLOG_MAX:
-            self._write_new()
+            self._flush_additions_and_removals()
         if self._decoded_bytes > DECODED_BYTES_MAX:
-            self._forget_decoded()
+            self._clear_cache()
 
-    def _write_new(self) -> None:
-        """Remove the rows that are left over first: a new resource may have the name of one."""
+    def _flush_additions_and_removals(self) -> None:
+        """Delete the rows of removed resources, and then encode and store the new resources.
+
+        The removals come first, because a new resource may have the name of a removed one.
+        """
         if self._gone:
             gone = self._gone
             self._gone = []
             numbers = [each.generation for each in gone]
-            self._count(numbers, list(map(self._rows.remove, numbers)), [])
+            self._account_for_rows(numbers, list(map(self._rows.remove, numbers)), [])
             for each in gone:
                 self._names.remove(each.namespace, each.name)
                 if self._view is not None:
-                    self._view.note_gone(each.generation)
+                    self._view.mark_removed(each.generation)
         if self._new:
             new = self._new
             self._new = {}
             rows = [_encode(each.written()) for each in new.values()]
             self._rows.extend(list(new), map(_name, new.values()), rows)
-            self._count((), [], rows)
+            self._account_for_rows((), [], rows)
             for each in new.values():
                 self._names.add(each.namespace, each.name)
 
-    def _count(self, numbers: Iterable[int], old: Sequence[bytes], new: Sequence[bytes]) -> None:
-        """The rows `old` of these generations are not stored any more, and the rows `new` are."""
+    def _account_for_rows(self, numbers: Iterable[int], old: Sequence[bytes], new: Sequence[bytes]) -> None:
+        """Update the size, the digest and any open view after the encoded rows `old` were removed and `new` were
+        stored.
+
+        `numbers` are the generations of the rows in `old`.
+        """
         if self._view is not None:
             for number, row in zip(numbers, old, strict=True):
-                self._view.keep(number, msgspec.Raw(row))
+                self._view.save_before_replace(number, msgspec.Raw(row))
         growth = sum(map(len, new)) - sum(map(len, old))
         self._decoded_bytes += growth
         self._size_bytes += growth + ROW_BYTES * (len(new) - len(old))
         self._digest.total += _sum_of_hashes(new, self._salt) - _sum_of_hashes(old, self._salt)
 
     def fill(self, keys: Sequence[ResourceKey], generations: Sequence[int], rows: Sequence[bytes]) -> None:
-        """Bulk `put` of encoded resources, in order of generations. Raises ValueError for a duplicate."""
+        """Add many encoded resources from a snapshot, sorted by generation.
+
+        Raises ValueError if a name appears twice.
+        """
         table = self._generations
         filled = [table.setdefault(namespace, {}) for namespace in {namespace for namespace, _ in keys}]
         before = sum(map(len, filled))
         for (namespace, name), generation in zip(keys, generations, strict=True):
             table[namespace][name] = generation
-            if (folded := _folded(name)) != name:
-                self._lookalikes.add(_hash_name(namespace, folded), generation)
+            if (normalized := _normalize_name(name)) != name:
+                self._lookalikes.add(_hash_name(namespace, normalized), generation)
         if sum(map(len, filled)) != before + len(keys):
             raise ValueError("a resource appears twice")
         self._digest.total += _sum_of_hashes(rows, self._salt)
@@ -1067,20 +1184,21 @@ class ResourceTable(BaseTable):
         self._size_bytes += ROW_BYTES * len(rows) + sum(map(len, rows))
 
     def settle(self) -> None:
-        """Finish filling, before anything is changed."""
+        """Build the index of names. Call this after the last `fill`, and before any other change."""
         self._names = SortedSets()
-        for namespace, named in self._generations.items():
-            self._names.extend(namespace, sorted(named))
+        for namespace, generation_by_name in self._generations.items():
+            self._names.extend(namespace, sorted(generation_by_name))
 
     def pop(self, key: ResourceKey) -> Resource:
         resource = self[key]
         generation = resource.generation
         namespace, name = key
-        named = self._generations[namespace]
-        del named[name], self._decoded[key]
-        if (folded := _folded(name)) != name and self._lookalikes.get(_hash_name(namespace, folded)) == generation:
-            self._lookalikes.remove(_hash_name(namespace, folded))
-        if not named:
+        generation_by_name = self._generations[namespace]
+        del generation_by_name[name], self._decoded[key]
+        normalized = _normalize_name(name)
+        if normalized != name and self._lookalikes.get(_hash_name(namespace, normalized)) == generation:
+            self._lookalikes.remove(_hash_name(namespace, normalized))
+        if not generation_by_name:
             del self._generations[namespace]
         if not self._new.pop(generation, None):
             self._changed.pop(generation, None)
@@ -1090,11 +1208,13 @@ class ResourceTable(BaseTable):
         return resource
 
     def last(self) -> int:
-        """The highest generation that was ever written, or 0."""
+        """Return the highest generation for which an encoded row was ever stored, or 0 if there was none."""
         return self._rows.last()
 
     def after(self, generation: int) -> Iterator[tuple[int, Resource]]:
-        """The (generation, resource) pairs after `generation`, oldest first. Read before anything changes."""
+        """Iterate over the (generation, resource) pairs after `generation`, in order. Do not modify the table
+        meanwhile.
+        """
         self.catch_up()
         return ((number, _decode(row)) for number, row in self._rows.after(generation))
 
@@ -1102,13 +1222,16 @@ class ResourceTable(BaseTable):
     def view(self) -> TableView[bytes, msgspec.Raw]:
         return self._open_view(self._rows, msgspec.Raw)
 
-    def _generation(self, key: ResourceKey) -> int | None:
-        named = self._generations.get(key[0])
-        return None if named is None else named.get(key[1])
+    def _find_generation(self, key: ResourceKey) -> int | None:
+        generation_by_name = self._generations.get(key[0])
+        return None if generation_by_name is None else generation_by_name.get(key[1])
 
 
-def _folded(name: str) -> str:
-    """Normalise what is easily overlooked: case, Unicode form, doubled slashes, `./`, and outer slashes and spaces."""
+def _normalize_name(name: str) -> str:
+    """Normalise a resource name by removing the differences that people easily overlook.
+
+    These are case, Unicode form, doubled slashes, `./` segments, and leading or trailing slashes and spaces.
+    """
     name = name.lower() if name.isascii() else unicodedata.normalize("NFKC", name).casefold()
     if "./" in name:
         name = _DOT_SEGMENTS.sub("", name)
@@ -1122,22 +1245,23 @@ def _hash_name(namespace: str, name: str) -> int:
 
 
 # -- The table of requests ---------------------------------------------------------------------------------------------
-# Every acquire writes a row, which is read only on a retry or when it ages out. Rows are appended, leave from the
-# front, and never change. So they share blocks of bytes, and a full block is compressed: ids have much in common.
+# Every acquire writes a row, which is read only when the request is retried or the row expires. Rows are appended at
+# the end, evicted from the start, and never changed. They are therefore stored in blocks of bytes. A full block is
+# compressed, which works well because request ids have much in common.
 
 NEVER_MS = 1 << 64
 BLOCK_ROWS = 512
 PAIR = b"\x92"
-"""How MessagePack begins an array of two."""
+"""The MessagePack header of an array with two elements."""
 
-_decompressed = lru_cache(maxsize=8)(isal_zlib.decompress)
-"""Eviction, snapshots and retried batches each read one block from start to end."""
+_decompress_cached = lru_cache(maxsize=8)(isal_zlib.decompress)
+"""A cached `decompress`. Eviction, snapshots and retried batches each read many consecutive rows of one block."""
 _decode_key = msgspec.msgpack.Decoder(RequestKey).decode
 _decode_record = msgspec.msgpack.Decoder(RequestRecord).decode
 
 
 class _RequestBlock:
-    """The rows from number `first` on, at most `BLOCK_ROWS`."""
+    """A block of up to `BLOCK_ROWS` encoded rows of the request table, beginning with row number `first`."""
 
     __slots__ = ("_ends", "_rows", "first", "is_full")
 
@@ -1145,9 +1269,9 @@ class _RequestBlock:
         self.first = first
         self.is_full = False
         self._rows: bytearray | bytes = bytearray()
-        """Key, record, key, record, ..., all encoded."""
+        """The encoded keys and records, alternating. They are compressed once the block is full."""
         self._ends = array("I", (0,))
-        """Offsets: 0, then the end of each key and record."""
+        """The offsets into the uncompressed `_rows`: 0, followed by the end of each key and each record."""
 
     def append(self, key: bytes, record: bytes) -> None:
         rows = self._rows
@@ -1158,33 +1282,38 @@ class _RequestBlock:
         rows += record
         ends.append(len(rows))
         if len(ends) > 2 * BLOCK_ROWS:
-            self._seal()
+            self._compress_full_block()
 
     def extend(self, parts: Sequence[bytes]) -> int:
-        """Bulk `append` of alternating keys and records. Return how many parts fitted."""
+        """Append encoded keys and records, which alternate in `parts`, until the block is full. Return how many parts
+        fit.
+        """
         taken = parts[: 2 * BLOCK_ROWS + 1 - len(self._ends)]
         self._rows += b"".join(taken)
         self._ends.extend(accumulate(map(len, taken), initial=self._ends.pop()))
         if len(self._ends) > 2 * BLOCK_ROWS:
-            self._seal()
+            self._compress_full_block()
         return len(taken)
 
-    def _seal(self) -> None:
+    def _compress_full_block(self) -> None:
         self._rows = isal_zlib.compress(self._rows, 1)
         self.is_full = True
 
-    def row(self, number: int) -> tuple[bytes, bytes]:
-        """The encoded key and record."""
-        place = 2 * (number - self.first)
-        start, middle, end = self._ends[place : place + 3]
+    def get_row(self, number: int) -> tuple[bytes, bytes]:
+        """Return the encoded key and the encoded record of the row with this number."""
+        position = 2 * (number - self.first)
+        start, middle, end = self._ends[position : position + 3]
         if isinstance(self._rows, bytearray):
             return bytes(self._rows[start:middle]), bytes(self._rows[middle:end])
-        rows = _decompressed(self._rows)
+        rows = _decompress_cached(self._rows)
         return rows[start:middle], rows[middle:end]
 
 
 class RequestTable(BaseTable):
-    """Records by key, the oldest first. Returned records are immutable, and the caller may keep them."""
+    """The stored results of recent requests, oldest first.
+
+    Returned records are immutable, so callers may retain them.
+    """
 
     VIEW_IS_WRITTEN = True
 
@@ -1192,32 +1321,36 @@ class RequestTable(BaseTable):
         super().__init__(digest, number, tuple[RequestKey, RequestRecord])
         self._blocks: list[_RequestBlock] = []
         self._first = 1
-        """The number of the oldest row. Numbers have no gaps."""
+        """The number of the oldest row. Row numbers are consecutive."""
         self._last = 0
         self._oldest_ms: int | None = None
         self._numbers = HashedNumbers()
-        """Hash of a key -> number of its row."""
-        self._others: dict[bytes, int] = {}
-        """Keys whose hash collides with an earlier key's. That is very rare, but must not lose a request."""
+        """An index from the hash of each encoded key to its row number."""
+        self._collisions: dict[bytes, int] = {}
+        """The row numbers of the keys whose hash equals an earlier key's. This is very rare, but must not lose a
+        request.
+        """
 
     def __len__(self) -> int:
         return self._last - self._first + 1
 
     def __contains__(self, key: RequestKey) -> bool:
-        return self._find(_encode(key)) is not None
+        return self._find_row_number(_encode(key)) is not None
 
     def get(self, key: RequestKey) -> RequestRecord | None:
-        number = self._find(_encode(key))
-        return None if number is None else self._record(number)
+        number = self._find_row_number(_encode(key))
+        return None if number is None else self._read_record(number)
 
     def items(self) -> Iterator[tuple[RequestKey, RequestRecord]]:
-        return ((_decode_key(self._key(number)), self._record(number)) for number, _ in self.after(0))
+        return ((_decode_key(self._read_encoded_key(number)), self._read_record(number)) for number, _ in self.after(0))
 
     @property
     def oldest_ms(self) -> int:
-        """When the oldest row was recorded, or `NEVER_MS`. Cached, because every batch asks."""
+        """The time at which the oldest row was recorded, or `NEVER_MS` if there is none. Cached, because every batch
+        reads it.
+        """
         if self._oldest_ms is None:
-            self._oldest_ms = self._record(self._first).recorded_ms if self else NEVER_MS
+            self._oldest_ms = self._read_record(self._first).recorded_ms if self else NEVER_MS
         return self._oldest_ms
 
     def put(self, key: RequestKey, record: RequestRecord) -> None:
@@ -1225,10 +1358,10 @@ class RequestTable(BaseTable):
         encoded_key = _encode(key)
         encoded = _encode(record)
         number = self._last + 1
-        if encoded_key in self._others or not self._numbers.add(_hash_bytes(encoded_key), number):
-            if self._find(encoded_key) is not None:
+        if encoded_key in self._collisions or not self._numbers.add(_hash_bytes(encoded_key), number):
+            if self._find_row_number(encoded_key) is not None:
                 raise ValueError("a request appears twice")
-            self._others[encoded_key] = number
+            self._collisions[encoded_key] = number
         if not self._blocks or self._blocks[-1].is_full:
             self._blocks.append(_RequestBlock(number))
         self._blocks[-1].append(encoded_key, encoded)
@@ -1238,7 +1371,7 @@ class RequestTable(BaseTable):
         self._digest.total += _hash_bytes(encoded, self._salt)
 
     def fill(self, rows: Sequence[tuple[RequestKey, RequestRecord]]) -> None:
-        """Bulk `put`. Call `settle` before any other method."""
+        """Add many rows from a snapshot. After the last call, call `settle` before using any other method."""
         parts = [_encode(part) for row in rows for part in row]
         numbers = range(self._last + 1, self._last + 1 + len(rows))
         self._numbers.fill([_hash_bytes(encoded_key) for encoded_key in parts[::2]], numbers)
@@ -1252,27 +1385,29 @@ class RequestTable(BaseTable):
         self._oldest_ms = None
 
     def settle(self) -> None:
-        """Finish filling. Raises ValueError for a duplicate request."""
+        """Complete the index of keys after the last `fill`. Raises ValueError if a request appears twice."""
         for number, other in self._numbers.settle():
-            encoded_key = self._key(other)
-            if encoded_key == self._key(number) or encoded_key in self._others:
+            encoded_key = self._read_encoded_key(other)
+            if encoded_key == self._read_encoded_key(number) or encoded_key in self._collisions:
                 raise ValueError("a request appears twice")
-            self._others[encoded_key] = other
+            self._collisions[encoded_key] = other
 
     def evict(self, before_ms: int, most: int) -> None:
-        """Forget the oldest rows, at most `most`, up to the first one that was not recorded before `before_ms`."""
+        """Remove up to `most` of the oldest rows, stopping at the first row that was recorded at or after
+        `before_ms`.
+        """
         if self.oldest_ms >= before_ms:
             return
         self._oldest_ms = None
         for number in range(self._first, min(self._first + most, self._last + 1)):
             block = self._blocks[0]
-            encoded_key, encoded = block.row(number)
+            encoded_key, encoded = block.get_row(number)
             if _decode_record(encoded).recorded_ms >= before_ms:
                 return
             if self._view is not None:
-                self._view.keep_gone(number, self._pair(number))
+                self._view.save_before_remove(number, self._read_snapshot_row(number))
             self._digest.total -= _hash_bytes(encoded, self._salt)
-            if self._others.pop(encoded_key, None) is None:
+            if self._collisions.pop(encoded_key, None) is None:
                 self._numbers.remove(_hash_bytes(encoded_key))
             self._first += 1
             if self._first == block.first + BLOCK_ROWS:
@@ -1280,39 +1415,43 @@ class RequestTable(BaseTable):
 
     @override
     def catch_up(self) -> None:
-        """Nothing waits."""
+        """Do nothing: this table updates the digest immediately, and so has no pending changes."""
 
     keep_up = catch_up
 
     @override
     def view(self) -> TableView[int, msgspec.Raw]:
-        return self._open_view(self, self._pair)
+        return self._open_view(self, self._read_snapshot_row)
 
     def last(self) -> int:
-        """The highest number there ever was, or 0."""
+        """Return the highest row number that was ever assigned, or 0 if there was none."""
         return self._last
 
     def after(self, number: int) -> Iterator[tuple[int, int]]:
-        """The row numbers after `number`. Each is also the key by which a view reads its row."""
+        """Iterate over the row numbers after `number`, as (number, number) pairs. A view uses the number as the row's
+        key.
+        """
         return ((each, each) for each in range(max(number + 1, self._first), self._last + 1))
 
-    def _find(self, encoded_key: bytes) -> int | None:
+    def _find_row_number(self, encoded_key: bytes) -> int | None:
         number = self._numbers.get(_hash_bytes(encoded_key))
-        if number is not None and self._key(number) == encoded_key:
+        if number is not None and self._read_encoded_key(number) == encoded_key:
             return number
-        return self._others.get(encoded_key) if self._others else None
+        return self._collisions.get(encoded_key) if self._collisions else None
 
-    def _row(self, number: int) -> tuple[bytes, bytes]:
-        """All blocks but the last are full, so the number tells the block."""
-        return self._blocks[(number - self._blocks[0].first) // BLOCK_ROWS].row(number)
+    def _read_row(self, number: int) -> tuple[bytes, bytes]:
+        """Return a row's encoded key and record. All blocks but the last are full, so the row number determines the
+        block.
+        """
+        return self._blocks[(number - self._blocks[0].first) // BLOCK_ROWS].get_row(number)
 
-    def _key(self, number: int) -> bytes:
-        return self._row(number)[0]
+    def _read_encoded_key(self, number: int) -> bytes:
+        return self._read_row(number)[0]
 
-    def _record(self, number: int) -> RequestRecord:
-        return _decode_record(self._row(number)[1])
+    def _read_record(self, number: int) -> RequestRecord:
+        return _decode_record(self._read_row(number)[1])
 
-    def _pair(self, number: int) -> msgspec.Raw:
-        """A key and its record, as a snapshot has them."""
-        encoded_key, encoded = self._row(number)
+    def _read_snapshot_row(self, number: int) -> msgspec.Raw:
+        """Return a row in the form that snapshots use: an encoded (key, record) pair."""
+        encoded_key, encoded = self._read_row(number)
         return msgspec.Raw(PAIR + encoded_key + encoded)

@@ -1,11 +1,14 @@
-"""`KeepTarget`: keeps a target without a lease, whether or not a resource owns it. It is never temporary on the way.
+"""The `KeepTarget` operation, which makes a target permanent without needing a lease on it.
+
+The target may or may not be owned by a resource. An unowned target is kept directly, and is never temporary in between.
 
 Invariants:
-- An owner is kept whole, as by a release with `keep_resource`, and only if the receiving node has seen that owner.
-- No keep appears within a target that its owner would clean: see `keeps`.
-- A keep that a restore has lost never ends in a deletion. Any other owner at or above its target gets a hold, as
-  do the restored ones within it (I12).
-- Each keep draws a token, by which its caller can later ask whether a restore has lost it.
+- A resource that owns the target is kept as a whole, as by a release with `keep_resource`. This happens only if the
+  node that received the request saw the same owner.
+- No keep is added inside a target that its owner would clean: see `keeps`.
+- A keep that was lost in a restore never leads to a deletion. When the client repeats the keep, any other resource
+  that owns the target or a folder above it gets a hold. So do the restored resources inside the target (I12).
+- Each keep gets a fencing token, with which the caller can later check whether a restore has lost the keep.
 """
 
 from garbagetruck.cluster.machine import endings, keeps, lockouts, quarantine, resources, stores
@@ -26,22 +29,29 @@ from garbagetruck.cluster.machine.state import State
 
 
 def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
+    """Make a target permanent.
+
+    Refuse if the target is being deleted, or if it would be deleted by a resource that the caller did not ask to keep.
+    """
     if operation.cleanup is None:
         return _keep_name(state, operation)
     target = operation.cleanup.target
     found = ownership(state, target)
     owner = found.owner
-    if owner is not None and owner.generation == operation.generation and not (found.is_part or found.is_going):
+    can_keep_owner = not found.is_part and not found.is_going
+    if owner is not None and owner.generation == operation.generation and can_keep_owner:
         return TargetKept(_keep_owner(state, operation, owner))
     if operation.is_repeat and quarantine.is_recent(state):
         for each in resources.overlapping(state, target):
-            if not found.contains_owned or each.generation >> TOKEN_COUNTER_BITS < state.incarnation:
+            is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
+            if not found.contains_owned or is_from_before_restore:
                 lockouts.hold_for_displaced(state, each)
     if owner is not None and found.is_going:
         return resources.being_cleaned(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
     is_contested = found.contains_owned and operation.is_destination
-    if found.is_going or is_contested or (owner is not None and not is_safe):
+    owner_would_delete = owner is not None and not is_safe
+    if found.is_going or is_contested or owner_would_delete:
         refusal = resources.may_own(state, target)
         assert refusal is not None, "an owner or an embargo is at, above or within the target"
         return refusal
@@ -57,7 +67,10 @@ def keep(state: State, operation: KeepTarget) -> TargetKept | Refused:
 
 
 def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
-    """Its maker may come back with the cleanups: see `keeps.add_targets`."""
+    """Keep only a resource name, for a caller that does not know the cleanup of a resource that a restore has lost.
+
+    If the resource's creator later registers the cleanups again, `keeps.add_targets` adds their targets to this keep.
+    """
     resource = state.resources.get((operation.namespace, operation.name))
     if resource is not None and resource.cleanup is not None:
         return Refused(Reason.TARGET_IN_USE, f"resource {resource.name!r} has a cleanup by now", "resource")
@@ -66,7 +79,10 @@ def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
 
 
 def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
-    """A lease begins and ends within this operation, so the rules of a release with `keep_resource` apply."""
+    """Keep the resource that owns the target, and return the keep's token.
+
+    This acquires a lease and releases it immediately, so that the rules of a release with `keep_resource` apply.
+    """
     token = state.next_token()
     holder = operation.holder
     lease = Lease("", *owner.key, holder, token, 0, 0, "", state.clock_ms, ())
@@ -76,12 +92,18 @@ def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
 
 
 def backup_lacked(state: State, token: int, lease: LeaseView | None, key: ResourceKey) -> bool:
-    """Whether a restore has lost a keep. `token`: its own, or that of its `lease`, which the state may not know."""
-    later = (each for each in state.restores.values() if each.incarnation > token >> TOKEN_COUNTER_BITS)
-    if (restore := next(later, None)) is None:
+    """Return True if a keep was lost because the cluster was restored from a backup that did not contain it.
+
+    `token` is the token of the keep, or of the lease whose release made the keep. `lease` is that lease, or None if the
+    state has no record of it.
+    """
+    later_restores = (each for each in state.restores.values() if each.incarnation > token >> TOKEN_COUNTER_BITS)
+    restore = next(later_restores, None)
+    if restore is None:
         return False
     if lease is None:
-        resource = state.resources.get(key)  # it shows that an ended lease, which is forgotten, did not keep it
+        # The lease's record may have been evicted. If its resource still awaits a cleanup, the keep was not applied.
+        resource = state.resources.get(key)
         is_unkept = resource is not None and resource.generation <= token and state.will_be_cleaned(resource)
         return token > restore.last_token or is_unkept
     return lease.end_reason != EndReason.KEPT.value or lease.ended_ms >= restore.clock_ms

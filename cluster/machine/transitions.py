@@ -1,10 +1,11 @@
-"""The life of a resource: one table of its transitions, and one function for each.
+"""The state transitions of a resource: a table of the valid transitions, and one function for each.
 
-Every change of a resource is made here, and checked against the table. The callers decide whether a change is allowed,
-and refuse it otherwise. So a transition that the table lacks is a bug, and it stops the node.
+Every change to a resource is made in this module, and is checked against the table. The callers decide whether a change
+is allowed, and refuse the operation if it is not. A transition that is missing from the table is therefore a bug, and
+stops the node.
 
-A change raises the resource's revision, which voids a claim or a verdict that was based on the old one. The
-functions that do not raise it say so.
+A change increments the resource's revision, unless the function's docstring states otherwise. That invalidates any
+proposed claim or operator's decision that was based on the old revision.
 """
 
 from collections.abc import Mapping
@@ -72,9 +73,10 @@ Cause = Literal[
     "cleaned",
     "forget",
 ]
+"""The name of a transition in `TRANSITIONS`."""
 
 GONE = None
-"""The resource is removed. If it was cleaned, a tombstone takes its place."""
+"""The "next state" of a transition that removes the resource. A cleaned resource is replaced by a tombstone."""
 
 TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     LIVE: {
@@ -100,11 +102,11 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     DUE: {
-        "acquire": LIVE,  # only while it is intact
+        "acquire": LIVE,  # Allowed only if no cleanup attempt can have deleted anything.
         "change_holds": DUE,
         "end_grace": DUE,
         "end_doubt": DUE,
-        "retime": ORPHANED,  # only before its first claim
+        "retime": ORPHANED,  # Allowed only before the resource's first claim.
         "postpone": DUE,
         "claim": CLAIMED,
         "give_up": DEAD_LETTER,
@@ -117,7 +119,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     CLAIMED: {
-        "change_holds": CLAIMED,  # only while it commits batches
+        "change_holds": CLAIMED,  # A new hold is allowed only while the cleanup deletes rows in batches.
         "end_grace": CLAIMED,
         "mark_untouched": CLAIMED,
         "mark_touched": CLAIMED,
@@ -130,7 +132,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     DEAD_LETTER: {
-        "acquire": LIVE,  # only while it is intact
+        "acquire": LIVE,  # Allowed only if no cleanup attempt can have deleted anything.
         "change_holds": DEAD_LETTER,
         "end_grace": DEAD_LETTER,
         "end_doubt": DEAD_LETTER,
@@ -144,28 +146,38 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
 }
-"""State -> cause -> next state. A resource begins as `LIVE`."""
+"""The valid transitions, as current state -> transition name -> next state. A new resource begins as `LIVE`."""
 
 
-def _move(state: State, cause: Cause, old: Resource, changed: Resource, *, revisions: int = 1) -> Resource:
-    """Store `changed` in the state that the table names."""
-    to = TRANSITIONS[old.state].get(cause)
-    assert to is not None, f"a resource that is {old.state} has no transition {cause}"
-    changed = replace(changed, state=to, revision=old.revision + revisions)
+def _apply_transition(state: State, cause: Cause, old: Resource, changed: Resource, *, revisions: int = 1) -> Resource:
+    """Replace the resource `old` with `changed`, in the next state that `TRANSITIONS` specifies, and return the result.
+
+    The revision is increased by `revisions`.
+    """
+    next_state = TRANSITIONS[old.state].get(cause)
+    assert next_state is not None, f"a resource that is {old.state} has no transition {cause}"
+    changed = replace(changed, state=next_state, revision=old.revision + revisions)
     state.replace_resource(changed, old)
     return changed
 
 
-def _delay(state: State, cause: Cause, old: Resource, changed: Resource, *, first_due_ms: int = 0) -> Resource:
-    """`_move`, for a change of `due_ms` after the resource fell due. Its age goes on counting."""
+def _apply_reschedule(
+    state: State, cause: Cause, old: Resource, changed: Resource, *, first_due_ms: int = 0
+) -> Resource:
+    """Apply a transition that changes `due_ms` of a resource that has already been due.
+
+    The time at which the resource first became due is preserved, so that the cleanup's lateness is still measured from
+    then. A nonzero `first_due_ms` replaces that time.
+    """
     if state.features.first_due_times:
         changed = replace(changed, first_due_ms=first_due_ms or state.first_due_ms(old))
-    changed = _move(state, cause, old, changed)
+    changed = _apply_transition(state, cause, old, changed)
     state.note_delay(changed)
     return changed
 
 
 def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource) -> None:
+    """Remove a cleaned or forgotten resource from the state."""
     assert cause in TRANSITIONS[resource.state], f"a resource that is {resource.state} has no transition {cause}"
     state.drop_resource(resource)
 
@@ -174,7 +186,7 @@ def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource
 
 
 def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, drawn_in: int = 0) -> Resource:
-    """Begin a generation with its first lease."""
+    """Create a new generation of a resource, with `lease` as its first lease."""
     resource = Resource(
         namespace=lease.namespace,
         name=lease.resource,
@@ -188,7 +200,7 @@ def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_
         holds=(),
         fencing_token=lease.token,
         created_ms=state.clock_ms,
-        steps=_steps(cleanups),
+        steps=_make_steps(cleanups),
         drawn_in=drawn_in,
         is_scratch=drawn_in > 0 and state.features.scratch_graces,
     )
@@ -201,39 +213,42 @@ def acquire(
     resource: Resource,
     lease: Lease,
     cleanups: tuple[CleanupSpec, ...],
-    asked: AcquireLease,
+    operation: AcquireLease,
     *,
     reads: bool,
 ) -> Resource:
-    """Add a lease. `cleanups`, if any, replace the resource's own. It keeps the longer grace.
+    """Add a lease to an existing resource, which becomes live.
 
-    `reads`: the holder only reads, so an operator's order to erase the resource stands.
+    Non-empty `cleanups` replace the resource's cleanups. The resource gets the longer of its own grace and the
+    requested grace. `reads` is True if the holder only reads the resource, in which case an operator's order to erase
+    it (`cleanup now`) stays in force.
     """
     assert resource.is_intact, "a generation is never leased once a cleanup may have touched it"
+    erasure_stays = resource.grace_ended and reads
     changed = replace(
         resource,
         cleanup=cleanups[0] if cleanups else resource.cleanup,
-        steps=_steps(cleanups) if cleanups else resource.steps,
+        steps=_make_steps(cleanups) if cleanups else resource.steps,
         moved_away=False,
-        grace_ms=max(resource.grace_ms, asked.grace_ms),
-        is_scratch=resource.is_scratch and asked.is_drawn,
+        grace_ms=max(resource.grace_ms, operation.grace_ms),
+        is_scratch=resource.is_scratch and operation.is_drawn,
         leases=(*resource.leases, lease.id),
         fencing_token=lease.token,
         orphaned_ms=0,
         due_ms=0,
         first_due_ms=0,
-        grace_ended=resource.grace_ended and reads,
-        why=resource.why if resource.grace_ended and reads else None,
+        grace_ended=erasure_stays,
+        why=resource.why if erasure_stays else None,
     )
     if resource.grace_ended and not reads:
         changed = replace(changed, erased_in=0)
     if resource.claims:
         changed = replace(_without_attempts(changed), claims=0, untouched_claims=0, restored=False)
-    return _move(state, "acquire", resource, changed)
+    return _apply_transition(state, "acquire", resource, changed)
 
 
 def _without_attempts(resource: Resource) -> Resource:
-    """Drop what the attempts at the current cleanup have recorded, except for their number."""
+    """Return the resource with the results of its current cleanup's attempts cleared. The count of claims is kept."""
     return replace(
         resource,
         failures=0,
@@ -247,48 +262,66 @@ def _without_attempts(resource: Resource) -> Resource:
     )
 
 
-def _steps(cleanups: tuple[CleanupSpec, ...]) -> Steps | None:
+def _make_steps(cleanups: tuple[CleanupSpec, ...]) -> Steps | None:
+    """Return the `Steps` record for two or more cleanups, or None for fewer."""
     return Steps(cleanups) if len(cleanups) > 1 else None
 
 
 def end_lease(state: State, resource: Resource, lease_id: str, ends: LeaseEnds | None) -> None:
+    """Remove a lease from a resource that still has other leases."""
     left = tuple(each for each in resource.leases if each != lease_id)
     assert 0 < len(left) == len(resource.leases) - 1, "a lease is listed once on its resource, and others remain"
-    _move(state, "end_lease", resource, replace(resource, leases=left, ends=ends))
+    _apply_transition(state, "end_lease", resource, replace(resource, leases=left, ends=ends))
 
 
 def end_last_lease(
     state: State, resource: Resource, ends: LeaseEnds | None, why: Why | None, *, grace_ms: int, due_ms: int
 ) -> Resource:
+    """Remove the resource's last lease, which makes the resource an orphan."""
     changed = replace(
         resource, grace_ms=grace_ms, leases=(), ends=ends, why=why, orphaned_ms=state.clock_ms, due_ms=due_ms
     )
-    return _move(state, "end_last_lease", resource, changed)
+    return _apply_transition(state, "end_last_lease", resource, changed)
 
 
 def mark_expired(state: State, resource: Resource, holder: str) -> None:
-    """Record that a lease expired before the state kept such facts. The revision stays."""
+    """Record that one of the resource's leases expired at a feature level that did not track expiries.
+
+    The revision is unchanged.
+    """
     ends = replace(resource.ends or LeaseEnds(holder), expired=True)
-    _move(state, "mark_expired", resource, replace(resource, ends=ends), revisions=0)
+    _apply_transition(state, "mark_expired", resource, replace(resource, ends=ends), revisions=0)
 
 
 def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
-    """Record that this lease is no timer, at a level without kinds. The revision stays."""
-    return _move(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
+    """Record that the holder will renew the lease with this token, so that the lease is not mistaken for a timer.
+
+    This is only needed at feature levels at which leases do not record their kind. The revision is unchanged.
+    """
+    return _apply_transition(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
 
 
 def mark_quiet(state: State, resource: Resource, quiet_ms: int) -> None:
-    """Record for how long its thing must have been left alone. The revision stays."""
-    _move(state, "mark_quiet", resource, replace(resource, quiet_ms=max(resource.quiet_ms, quiet_ms)), revisions=0)
+    """Require the resource's thing to be unchanged for at least `quiet_ms` before its deletion.
+
+    The revision is unchanged.
+    """
+    _apply_transition(
+        state, "mark_quiet", resource, replace(resource, quiet_ms=max(resource.quiet_ms, quiet_ms)), revisions=0
+    )
 
 
 def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
-    """Record that a holder saw its thing's name gone. The revision stays."""
+    """Record that a holder found the resource's thing already renamed or removed. The revision is unchanged.
+
+    `kept_as` is True if the holder renamed the thing with `keep_as`.
+    """
     if resource.steps is not None and state.features.moved_steps:
-        changed = replace(resource, moved_away=True)  # without `kept_as`, because a keep explains only one cleanup
+        # `kept_as` is not set, because a rename by `keep_as` accounts for only one of the resource's several cleanups.
+        changed = replace(resource, moved_away=True)
     else:
         changed = replace(resource, moved_away=resource.steps is None, kept_as=kept_as)
-    _move(state, "mark_moved", resource, changed, revisions=0)
+    _apply_transition(state, "mark_moved", resource, changed, revisions=0)
 
 
 def change_holds(
@@ -299,117 +332,146 @@ def change_holds(
     *,
     ended_ms: int = 0,
 ) -> Resource:
-    """`ends`: the new `hold_ends`, if one is set or lifted. `ended_ms`: when a hold has ended by itself."""
+    """Replace the resource's holds.
+
+    `ends` maps the id of each timed hold to its end time, and defaults to the current end times. If the change is due
+    to a hold's expiry, `ended_ms` is the time of that expiry.
+    """
     ends = dict(resource.hold_ends) if ends is None else ends
     hold_ends = tuple((each.id, ends[each.id]) for each in holds if each.id in ends)
     changed = replace(resource, holds=holds, hold_ends=hold_ends, held_until_ms=ended_ms or resource.held_until_ms)
-    return _move(state, "change_holds", resource, changed)
+    return _apply_transition(state, "change_holds", resource, changed)
 
 
 # -- Grace -------------------------------------------------------------------------------------------------------------
 
 
 def end_grace(state: State, resource: Resource, due_ms: int, why: Why | None) -> Resource:
-    return _move(state, "end_grace", resource, replace(resource, due_ms=due_ms, grace_ended=True, why=why))
+    """Record that an operator has ended the resource's grace (`cleanup now`), and set the new due time."""
+    return _apply_transition(state, "end_grace", resource, replace(resource, due_ms=due_ms, grace_ended=True, why=why))
 
 
 def retime(state: State, resource: Resource, due_ms: int) -> None:
+    """Set a new end for the resource's grace. A resource that was already due becomes an orphan again."""
     assert not resource.claims, "a generation has no grace after its first claim"
-    _move(state, "retime", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
+    _apply_transition(state, "retime", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
 
 
 def fall_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
-    _move(state, "fall_due", resource, replace(resource, is_unrelated=is_unrelated))
+    """Mark an orphan as due for cleanup. `is_unrelated` is True if none of its former holders is currently missing."""
+    _apply_transition(state, "fall_due", resource, replace(resource, is_unrelated=is_unrelated))
 
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
 
 
 def postpone(state: State, resource: Resource, due_ms: int, *, is_grace: bool = False) -> None:
-    """`is_grace`: a hold has ended by itself, so the resource is late only after another grace."""
-    _delay(state, "postpone", resource, replace(resource, due_ms=due_ms), first_due_ms=due_ms if is_grace else 0)
+    """Postpone a due cleanup until `due_ms`.
+
+    `is_grace` is True if the delay is a new grace after a hold has expired. The cleanup's lateness is then measured
+    from `due_ms`.
+    """
+    first_due_ms = due_ms if is_grace else 0
+    _apply_reschedule(state, "postpone", resource, replace(resource, due_ms=due_ms), first_due_ms=first_due_ms)
 
 
-def claim(state: State, resource: Resource, made: Claim, size_bytes: int | None) -> Resource:
-    """`size_bytes`: what is left of the target, if the handler saw that."""
-    first = (resource.first_identity or made.identity) if state.features.first_identities else ""
-    removed = 0 if state.features.sizes and made.attempt == 1 else resource.removed_bytes
+def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | None) -> Resource:
+    """Record a new claim on a due resource. `size_bytes` is the target's remaining size, if the handler measured it."""
+    first = (resource.first_identity or new_claim.identity) if state.features.first_identities else ""
+    removed = 0 if state.features.sizes and new_claim.attempt == 1 else resource.removed_bytes
     seen = resource.seen_bytes if removed is None or size_bytes is None else min(removed + size_bytes, BYTES_MAX)
     changed = replace(
         resource,
         claims=resource.claims + 1,
-        claim=made,
+        claim=new_claim,
         first_identity=first,
         removed_bytes=removed,
         seen_bytes=seen,
-        if_gone=resource.if_gone_after(made.identity),
-        # The executor has compared the target, and from now on its own attempts may change it.
-        restored=resource.restored and (not made.identity or resource.interrupted is not None),
+        if_gone=resource.if_gone_after(new_claim.identity),
+        # Once the executor has compared the target with the restored record, the comparison is not repeated,
+        # because this cleanup's own attempts may change the target.
+        restored=resource.restored and (not new_claim.identity or resource.interrupted is not None),
     )
-    changed = _move(state, "claim", resource, changed)
-    if made.deadline_ms - state.clock_ms > SHORT_CLAIM_MS_MAX:
+    changed = _apply_transition(state, "claim", resource, changed)
+    if new_claim.deadline_ms - state.clock_ms > SHORT_CLAIM_MS_MAX:
         state.note_delay(changed)
     return changed
 
 
 def mark_untouched(state: State, resource: Resource) -> Resource:
-    """Record that the running attempt has deleted nothing, and never will. The revision stays."""
+    """Record that the running attempt has deleted nothing, and never will. The revision is unchanged."""
     changed = replace(resource, untouched_claims=resource.untouched_claims + 1)
-    return _move(state, "mark_untouched", resource, changed, revisions=0)
+    return _apply_transition(state, "mark_untouched", resource, changed, revisions=0)
 
 
 def mark_touched(state: State, resource: Resource, if_gone: CleanupOutcome, trash: TrashTimes = ()) -> Resource:
-    """Record what the running attempt has done, or may have. The revision stays."""
+    """Record that the running attempt has deleted something, or may have. The revision is unchanged.
+
+    `if_gone` is the outcome to report if a later attempt finds that the target no longer exists.
+    """
     changed = replace(resource, if_gone=if_gone, trash=trash or resource.trash)
-    return _move(state, "mark_touched", resource, changed, revisions=0)
+    return _apply_transition(state, "mark_touched", resource, changed, revisions=0)
 
 
 def mark_removed(state: State, resource: Resource, removed_bytes: int | None) -> Resource:
-    """Add what the running attempt has removed; None if nobody knows. The revision stays."""
+    """Add the bytes that the running attempt deleted to the cleanup's total. The revision is unchanged.
+
+    If `removed_bytes` is None, the total becomes unknown.
+    """
     if resource.removed_bytes is None or removed_bytes == 0:
         return resource
     total = None if removed_bytes is None else min(resource.removed_bytes + removed_bytes, BYTES_MAX)
-    return _move(state, "mark_removed", resource, replace(resource, removed_bytes=total), revisions=0)
+    return _apply_transition(state, "mark_removed", resource, replace(resource, removed_bytes=total), revisions=0)
 
 
 def await_verdict(state: State, resource: Resource) -> Resource:
-    return _move(state, "await_verdict", resource, resource)
+    """Increment the revision of a claimed resource, to reflect an operator's decision that waits for the claim to
+    end.
+    """
+    return _apply_transition(state, "await_verdict", resource, resource)
 
 
 def retry_later(state: State, resource: Resource, *, due_ms: int, failures: int, error: Sentence) -> Resource:
+    """End the current claim, and schedule the cleanup's next attempt for `due_ms`."""
     changed = replace(resource, due_ms=due_ms, failures=failures, claim=None, last_error=error)
-    return _delay(state, "retry_later", resource, changed)
+    return _apply_reschedule(state, "retry_later", resource, changed)
 
 
 def give_up(state: State, resource: Resource, error: Sentence) -> Resource:
+    """Stop retrying the cleanup, which makes the resource a dead letter."""
     changed = replace(resource, due_ms=0, failures=resource.failures + 1, claim=None, last_error=error)
-    return _delay(state, "give_up", resource, changed)
+    return _apply_reschedule(state, "give_up", resource, changed)
 
 
 def await_revival(state: State, resource: Resource) -> None:
-    """The revision stays."""
-    _move(state, "await_revival", resource, replace(resource, revival=Revival.AWAITED), revisions=0)
+    """Mark a dead letter to be retried once when its handler works again. The revision is unchanged."""
+    _apply_transition(state, "await_revival", resource, replace(resource, revival=Revival.AWAITED), revisions=0)
 
 
 def revive(state: State, resource: Resource) -> Resource:
-    return _delay(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
+    """Make a dead letter due for its single automatic retry, because its handler works again."""
+    return _apply_reschedule(state, "revive", resource, replace(resource, due_ms=state.clock_ms, revival=Revival.SPENT))
 
 
 def retry_now(state: State, resource: Resource) -> Resource:
+    """Make the cleanup due immediately, and reset its count of failures."""
     changed = replace(resource, due_ms=state.clock_ms, failures=0, revival=Revival.NONE)
-    return _delay(state, "retry_now", resource, changed)
+    return _apply_reschedule(state, "retry_now", resource, changed)
 
 
 def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource:
-    """Replace the current cleanup. The revision stays."""
+    """Replace the resource's current cleanup with one that has a different target. The revision is unchanged."""
     if (steps := resource.steps) is not None:
         steps = replace(steps, cleanups=(*steps.cleanups[: steps.done], cleanup, *steps.later))
     changed = replace(resource, cleanup=cleanup, steps=steps, first_identity="", if_gone=ALREADY_GONE, seen_bytes=None)
-    return _move(state, "retarget", resource, changed, revisions=0)
+    return _apply_transition(state, "retarget", resource, changed, revisions=0)
 
 
 def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes, trash: TrashTimes) -> Resource:
-    """Make the current cleanup of `steps` due, with all its attempts."""
+    """Advance the resource to the current step of `steps`.
+
+    That cleanup is due immediately, with no failures counted.
+    """
     changed = replace(
         _without_attempts(resource),
         cleanup=steps.cleanups[steps.done],
@@ -420,51 +482,65 @@ def next_step(state: State, resource: Resource, steps: Steps, outcomes: Outcomes
         claims=steps.claims_before,
         restored=False,
     )
-    return _delay(state, "next_step", resource, changed)
+    return _apply_reschedule(state, "next_step", resource, changed)
 
 
 # -- After a restore ---------------------------------------------------------------------------------------------------
 
 
 def mark_restored(state: State, resource: Resource, *, restored: bool) -> Resource:
-    """The revision stays."""
-    return _move(state, "mark_restored", resource, replace(resource, restored=restored), revisions=0)
+    """Set or clear the flag that the resource's cleanups had begun before a restore. The revision is unchanged."""
+    return _apply_transition(state, "mark_restored", resource, replace(resource, restored=restored), revisions=0)
 
 
 def mark_doubted(state: State, resource: Resource, doubt_token: int) -> Resource:
-    """The revision stays."""
-    return _move(state, "mark_doubted", resource, replace(resource, doubt_token=doubt_token, erased_in=0), revisions=0)
+    """Mark the resource as in doubt: a restore may have lost a request to keep it. The revision is unchanged."""
+    return _apply_transition(
+        state, "mark_doubted", resource, replace(resource, doubt_token=doubt_token, erased_in=0), revisions=0
+    )
 
 
 def end_doubt(state: State, resource: Resource) -> Resource:
-    """The revision stays."""
-    return _move(state, "end_doubt", resource, replace(resource, erased_in=state.incarnation), revisions=0)
+    """Record that the resource may be deleted even if a restore lost a request to keep it.
+
+    The revision is unchanged.
+    """
+    return _apply_transition(state, "end_doubt", resource, replace(resource, erased_in=state.incarnation), revisions=0)
 
 
 def ask_again(state: State, resource: Resource) -> Resource:
-    """Set the current cleanup aside, and go back to the first."""
-    aside = Interrupted(resource.step, resource.outcomes, resource.trash, resource.first_identity, resource.if_gone)
-    return _move(state, "ask_again", resource, replace(_at_step(resource, 0), outcomes=(), trash=(), interrupted=aside))
+    """Suspend the current cleanup step after a restore, and return to the first step.
+
+    The first step's handler runs again because it may keep or postpone the whole resource.
+    """
+    suspended = Interrupted(resource.step, resource.outcomes, resource.trash, resource.first_identity, resource.if_gone)
+    return _apply_transition(
+        state,
+        "ask_again",
+        resource,
+        replace(_with_current_step(resource, 0), outcomes=(), trash=(), interrupted=suspended),
+    )
 
 
 def resume_step(state: State, resource: Resource) -> Resource:
-    """Make the cleanup due that `ask_again` has set aside."""
-    aside = resource.interrupted
-    assert aside is not None, "it was set aside"
+    """Return to the cleanup step that `ask_again` suspended, and make it due immediately."""
+    suspended = resource.interrupted
+    assert suspended is not None, "only a suspended step is resumed"
     changed = replace(
-        _at_step(resource, aside.step),
-        outcomes=aside.outcomes,
-        trash=aside.trash,
-        first_identity=aside.first_identity,
-        if_gone=aside.if_gone,
+        _with_current_step(resource, suspended.step),
+        outcomes=suspended.outcomes,
+        trash=suspended.trash,
+        first_identity=suspended.first_identity,
+        if_gone=suspended.if_gone,
         due_ms=state.clock_ms,
         interrupted=None,
     )
-    return _delay(state, "next_step", resource, changed)
+    return _apply_reschedule(state, "next_step", resource, changed)
 
 
-def _at_step(resource: Resource, step: int) -> Resource:
-    assert resource.steps is not None, "it has several cleanups"
+def _with_current_step(resource: Resource, step: int) -> Resource:
+    """Return the resource with `step` as its current cleanup, and the results of earlier attempts cleared."""
+    assert resource.steps is not None, "only a resource with several cleanups has steps"
     return replace(
         _without_attempts(resource), cleanup=resource.cleanups[step], steps=replace(resource.steps, done=step)
     )

@@ -1,8 +1,8 @@
-"""The limits of an operation's arguments, and their check.
+"""Validates the arguments of operations, and defines their limits.
 
-The receiving node checks an operation, so that a bad one never enters the log. `apply` checks it again, because a log
-outlives the version that wrote it. So a limit decides what old entries do, and changes only with a new feature.
-Refusals use the field names of the public API.
+The node that receives an operation validates it, so that an invalid operation never enters the log. `apply` validates
+it again, because the log may have been written by a different version. The limits therefore affect how old entries
+replay, and may change only with a new feature level. Refusals use the field names of the public API.
 """
 
 import re
@@ -69,7 +69,10 @@ PARAMETER_KEY_BYTES_MAX = 64
 PARAMETER_VALUE_BYTES_MAX = 4_096
 CLEANUPS_MAX = 8
 CLEANUPS_BYTES_MAX = 65_536
-"""The parameters and targets of a list together, so that its records are no larger than those of one cleanup."""
+"""The maximum total size of the parameters and targets in a list of cleanups.
+
+This keeps the records of a resource with several cleanups no larger than those of a resource with one.
+"""
 LIMITS_MIN_MAX = {
     "namespaces_max": (1, 10_000),
     "leases_per_resource_max": (1, 10_000),
@@ -77,7 +80,10 @@ LIMITS_MIN_MAX = {
     "history_mib_max": (HISTORY_MIB_DEFAULT, 4_096),
     "keeps_mib_max": (0, 16_384),
 }
-"""The bounds of `SetLimits`. Each change of a resource rewrites the lists of its leases and holds."""
+"""The minimum and maximum of each cluster-wide limit that `SetLimits` can set.
+
+The per-resource maximums are low because every change to a resource rewrites its lists of leases and holds.
+"""
 ITEMS_PER_OPERATION_MAX = 1_000
 COUNT_MAX = 100_000_000
 GRACE_MS_MAX = 365 * DAY_MS
@@ -90,13 +96,14 @@ NAMESPACE_FORM = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 NAMESPACE_FORM_MESSAGE = "must be of `[a-z0-9-]`, and begin and end with a letter or a digit"
 MEMBER_ID_BYTES_MAX = 64
 WHOLE_CLUSTER = (PauseCleanups, ResumeCleanups, OnCluster)
-"""Operations whose namespace may be empty."""
+"""The operations that accept an empty namespace, which means the whole cluster."""
 ADDRESS_BYTES_MAX = 261
-"""A host's name has at most 253 bytes; then come a colon and up to five digits, and an IPv6 address has brackets."""
+"""The maximum length of `host:port`: 253 bytes for the host, a colon, five digits, and two brackets for IPv6."""
 PORT_MAX = 65_535
 
 
-# Spelt out, since what else is unprintable depends on Python's version of Unicode, and nodes may differ in it.
+# The forbidden characters are listed explicitly, because `str.isprintable` depends on Python's Unicode version, which
+# may differ between nodes.
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _MEMBER_ID = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
@@ -105,8 +112,8 @@ _CANONICAL_TARGET = re.compile(r"[a-z0-9+.-]{1,32}:(?:/(?!\.{1,2}(?:/|\Z))[^/]+)
 _is_canonical = lru_cache(maxsize=256)(_CANONICAL_TARGET.fullmatch)
 
 
-class _Bad(Exception):
-    """Carries a refusal out of nested checks; never leaves this module."""
+class _InvalidArgument(Exception):
+    """An internal exception that carries the refusal for an invalid argument up to `check_operation`."""
 
     def __init__(self, field: str, message: str, **values: int) -> None:
         super().__init__(message)
@@ -115,102 +122,109 @@ class _Bad(Exception):
 
 
 def check_operation(operation: ClientOperation, bounds: Bounds) -> Refused | None:
-    """Refuse an operation with invalid arguments, or return None. Reads no state."""
+    """Return a refusal if the operation has an invalid argument, or else None.
+
+    This does not read the replicated state.
+    """
     try:
         _CHECKS.get(type(operation), _check_mutation)(operation, bounds)
-        if operation.namespace != DEFAULT_NAMESPACE:  # the common name needs no check
+        if operation.namespace != DEFAULT_NAMESPACE:  # The default namespace is the most common, and is always valid.
             whole_cluster = not operation.namespace and isinstance(operation, WHOLE_CLUSTER)
-            _namespace(operation.namespace, empty=whole_cluster)
-    except _Bad as bad:
-        return bad.refusal
+            _check_namespace_name(operation.namespace, empty=whole_cluster)
+    except _InvalidArgument as error:
+        return error.refusal
     return None
 
 
 def _check_renewal(operation: RenewLeases, bounds: Bounds) -> None:
-    _ids("lease_ids", operation.lease_ids)
+    _check_ids("lease_ids", operation.lease_ids)
     if operation.ttl_ms:
-        _ttl(operation.ttl_ms, bounds)
+        _check_ttl(operation.ttl_ms, bounds)
 
 
 def _check_release(operation: ReleaseLeases, _: Bounds) -> None:
-    _check_revoker(operation)
-    _ids("lease_ids", operation.lease_ids)
+    _check_actor_and_reason(operation)
+    _check_ids("lease_ids", operation.lease_ids)
 
 
 def _check_keep(operation: KeepTarget, _: Bounds) -> None:
-    _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
-    _text("place", operation.name, TARGET_BYTES_MAX)
-    _pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
+    _check_text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
+    _check_text("place", operation.name, TARGET_BYTES_MAX)
+    _check_key_value_pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
     if operation.cleanup is not None:
         _check_cleanup(operation.cleanup)
-    _number("generation", operation.generation, 0, TOKEN_LIMIT)
+    _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
 
 
 def _check_holder_release(operation: ReleaseHolder, _: Bounds) -> None:
-    _check_revoker(operation)
-    _text("holder", operation.holder, HOLDER_BYTES_MAX)
-    _number("limit", operation.limit, 1, COUNT_MAX)
+    _check_actor_and_reason(operation)
+    _check_text("holder", operation.holder, HOLDER_BYTES_MAX)
+    _check_range("limit", operation.limit, 1, COUNT_MAX)
 
 
-def _check_opening(operation: OpenSession, bounds: Bounds) -> None:
-    _text("holder", operation.holder, HOLDER_BYTES_MAX)
-    _text("session_id", operation.session_id, ID_BYTES_MAX)
-    _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
-    _ttl(operation.ttl_ms, bounds)
+def _check_open_session(operation: OpenSession, bounds: Bounds) -> None:
+    _check_text("holder", operation.holder, HOLDER_BYTES_MAX)
+    _check_text("session_id", operation.session_id, ID_BYTES_MAX)
+    _check_text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
+    _check_ttl(operation.ttl_ms, bounds)
 
 
 def _check_heartbeat(operation: RenewSessions, _: Bounds) -> None:
-    _ids("session_ids", operation.session_ids)
+    _check_ids("session_ids", operation.session_ids)
     if operation.stream_id:
-        _ids("stream_id", (operation.stream_id,))
+        _check_ids("stream_id", (operation.stream_id,))
 
 
 def _check_stream_closed(operation: NoteStreamClosed, _: Bounds) -> None:
-    _ids("session_id", (operation.session_id,))
-    _ids("stream_id", (operation.stream_id,))
+    _check_ids("session_id", (operation.session_id,))
+    _check_ids("stream_id", (operation.stream_id,))
 
 
-def _check_closing(operation: CloseSession, _: Bounds) -> None:
-    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
-    _text("session_id", operation.session_id, ID_BYTES_MAX)
+def _check_close_session(operation: CloseSession, _: Bounds) -> None:
+    _check_text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
+    _check_text("session_id", operation.session_id, ID_BYTES_MAX)
 
 
-def _check_revoker(operation: ReleaseLeases | ReleaseHolder) -> None:
+def _check_actor_and_reason(operation: ReleaseLeases | ReleaseHolder) -> None:
+    """Validate the actor and the reason of a release that is made on the holder's behalf."""
     if operation.on_behalf:
-        _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
-        _text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
+        _check_text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
+        _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
 
 
-def _check_refusal(operation: NoteRefusal, _: Bounds) -> None:
-    _text("grant", operation.grant, HOLDER_BYTES_MAX, empty=True)
-    _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
+def _check_note_refusal(operation: NoteRefusal, _: Bounds) -> None:
+    _check_text("grant", operation.grant, HOLDER_BYTES_MAX, empty=True)
+    _check_text("holder", operation.holder, HOLDER_BYTES_MAX, empty=True)
     for field, ids in (("lease_ids", operation.lease_ids), ("session_ids", operation.session_ids)):
         if ids:
-            _ids(field, ids)
-    if (count := max(len(operation.resources), len(operation.lost))) > ITEMS_PER_OPERATION_MAX:
-        raise _Bad("resources", f"has {count} entries; at most {ITEMS_PER_OPERATION_MAX} are allowed")
+            _check_ids(field, ids)
+    count = max(len(operation.resources), len(operation.lost))
+    if count > ITEMS_PER_OPERATION_MAX:
+        raise _InvalidArgument("resources", f"has {count} entries; at most {ITEMS_PER_OPERATION_MAX} are allowed")
     for prefix in operation.prefixes:
-        _text("prefixes", prefix, HOLDER_BYTES_MAX, empty=True)
+        _check_text("prefixes", prefix, HOLDER_BYTES_MAX, empty=True)
 
 
 def _check_mutation(operation: Mutation, _: Bounds) -> None:
-    _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
-    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
+    """Validate an administrative operation, such as placing a hold or changing a namespace."""
+    _check_text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
+    _check_text("actor", operation.actor, HOLDER_BYTES_MAX, empty=True)
     if isinstance(operation, OnResource):
-        _text("resource", operation.resource, RESOURCE_BYTES_MAX)
+        _check_text("resource", operation.resource, RESOURCE_BYTES_MAX)
     if isinstance(operation, PlaceHold):
-        _number("duration_ms", operation.duration_ms, 0, HOLD_MS_MAX)
-    _check_arguments(operation)
+        _check_range("duration_ms", operation.duration_ms, 0, HOLD_MS_MAX)
+    _check_mutation_arguments(operation)
     if isinstance(operation, PlaceHold | ForgetResource | PauseCleanups | ResumeCleanups | CloseBreaker):
-        _text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
+        _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
 
 
-def _check_arguments(operation: Mutation) -> None:
+def _check_mutation_arguments(operation: Mutation) -> None:
+    """Validate the arguments that are specific to each type of administrative operation."""
     match operation:
         case PlaceHold() | RemoveHold():
-            _text("hold_id", operation.hold_id, ID_BYTES_MAX)
+            _check_text("hold_id", operation.hold_id, ID_BYTES_MAX)
         case ForgetResource():
-            _number("generation", operation.generation, 0, TOKEN_LIMIT)
+            _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
         case SettleCleanup():
             _check_verdict(operation)
         case SetNamespace():
@@ -218,82 +232,84 @@ def _check_arguments(operation: Mutation) -> None:
         case AddMember():
             _check_member(operation.member)
         case RemoveMember():
-            _text("member_id", operation.member_id, MEMBER_ID_BYTES_MAX)
+            _check_text("member_id", operation.member_id, MEMBER_ID_BYTES_MAX)
         case CloseBreaker():
-            _text("handler", operation.handler, HANDLER_BYTES_MAX)
+            _check_text("handler", operation.handler, HANDLER_BYTES_MAX)
         case SetFleetBrake():
-            _check_fleet(operation)
+            _check_fleet_brake_settings(operation)
         case BoundStories():
-            _number("age_ms", operation.age_ms, STORIES_MS_MIN, STORIES_MS_MAX)
+            _check_range("age_ms", operation.age_ms, STORIES_MS_MIN, STORIES_MS_MAX)
         case SetLimits():
             for name, value in operation.given.items():
-                _number(name, value, *LIMITS_MIN_MAX[name])
+                _check_range(name, value, *LIMITS_MIN_MAX[name])
         case _:
             pass
 
 
 def _check_verdict(operation: SettleCleanup) -> None:
-    _number("generation", operation.generation, 0, TOKEN_LIMIT)
-    _number("revision", operation.revision, 0, TOKEN_LIMIT)
-    # An operator who removes a resource becomes responsible for its target, so actor and reason are required.
+    """Validate an operator's decision on a cleanup, such as a retry or a discard."""
+    _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
+    _check_range("revision", operation.revision, 0, TOKEN_LIMIT)
+    # An operator who marks a cleanup as done or abandoned takes responsibility for its target, and so must give a name
+    # and a reason. `cleanup now` requires only a reason.
     optional = operation.verdict in (OperatorVerdict.RETRY, OperatorVerdict.DISCARD)
-    _text("actor", operation.actor, HOLDER_BYTES_MAX, empty=optional or operation.verdict is OperatorVerdict.NOW)
-    _text("reason", operation.reason, REASON_BYTES_MAX, empty=optional)
+    _check_text("actor", operation.actor, HOLDER_BYTES_MAX, empty=optional or operation.verdict is OperatorVerdict.NOW)
+    _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=optional)
     if operation.target is not None:
-        _target(operation.target)
+        _check_target(operation.target)
         if operation.verdict is not OperatorVerdict.RETRY:
-            raise _Bad("retarget", "goes with a retry only")
+            raise _InvalidArgument("retarget", "goes with a retry only")
 
 
 def _check_member(member: MemberRecord) -> None:
-    _text("member.id", member.id, MEMBER_ID_BYTES_MAX)
+    _check_text("member.id", member.id, MEMBER_ID_BYTES_MAX)
     if _MEMBER_ID.fullmatch(member.id) is None:
-        raise _Bad(
+        raise _InvalidArgument(
             "member.id", "must be of letters, digits, `.`, `_` and `-`, and begin and end with a letter or a digit"
         )
     addresses: dict[str, str] = {}
     for part in ("api", "http", "raft", "peer"):
         field = f"member.{part}"
         address = getattr(member, part)
-        _text(field, address, ADDRESS_BYTES_MAX)
+        _check_text(field, address, ADDRESS_BYTES_MAX)
         found = _ADDRESS.fullmatch(address)
         if found is None or not 0 < int(found[1]) <= PORT_MAX:
-            raise _Bad(field, f"is {address!r}; it must be host:port with a port from 1 to {PORT_MAX}")
+            raise _InvalidArgument(field, f"is {address!r}; it must be host:port with a port from 1 to {PORT_MAX}")
         other = addresses.setdefault(address, part)
         if other != part:
-            raise _Bad(field, f"is {address}, as member.{other} is; give each its own port")
-    _text("member.disk_id", member.disk_id, ID_BYTES_MAX, empty=True)
+            raise _InvalidArgument(field, f"is {address}, as member.{other} is; give each its own port")
+    _check_text("member.disk_id", member.disk_id, ID_BYTES_MAX, empty=True)
 
 
 def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
-    _text("resource", operation.resource, RESOURCE_BYTES_MAX)
-    _text("holder", operation.holder, HOLDER_BYTES_MAX, empty=bool(operation.session_id))
-    _text("lease_id", operation.lease_id, ID_BYTES_MAX)
-    _text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
+    _check_text("resource", operation.resource, RESOURCE_BYTES_MAX)
+    _check_text("holder", operation.holder, HOLDER_BYTES_MAX, empty=bool(operation.session_id))
+    _check_text("lease_id", operation.lease_id, ID_BYTES_MAX)
+    _check_text("request_id", operation.request_id, REQUEST_ID_BYTES_MAX, empty=True)
     if operation.session_id:
-        _text("session_id", operation.session_id, ID_BYTES_MAX)
+        _check_text("session_id", operation.session_id, ID_BYTES_MAX)
         if operation.ttl_ms:
-            raise _Bad("ttl_ms", "a lease in a session lives as long as the session; leave ttl_ms out (0)")
+            raise _InvalidArgument("ttl_ms", "a lease in a session lives as long as the session; leave ttl_ms out (0)")
     else:
-        _ttl(operation.ttl_ms, bounds)
+        _check_ttl(operation.ttl_ms, bounds)
     if operation.grace_ms:
-        _number("grace_ms", operation.grace_ms, 0, GRACE_MS_MAX)
+        _check_range("grace_ms", operation.grace_ms, 0, GRACE_MS_MAX)
     if operation.labels:
-        _pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
+        _check_key_value_pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
     if operation.later:
         if operation.cleanup is None:
-            raise _Bad("cleanups", "has no first cleanup")
+            raise _InvalidArgument("cleanups", "has no first cleanup")
         _check_cleanups((operation.cleanup, *operation.later))
     elif operation.cleanup is not None:
         _check_cleanup(operation.cleanup)
     if operation.generation:
-        _number("generation", operation.generation, 0, TOKEN_LIMIT)
+        _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
     if operation.lost_generation:
-        _number("lost_generation", operation.lost_generation, 0, TOKEN_LIMIT)
+        _check_range("lost_generation", operation.lost_generation, 0, TOKEN_LIMIT)
     if operation.unkeep and operation.cleanup is None:
-        raise _Bad("unkeep", "needs the cleanup whose target was kept; name it")
+        raise _InvalidArgument("unkeep", "needs the cleanup whose target was kept; name it")
     if operation.unkeep and operation.generation:
-        raise _Bad("unkeep", "is given together with generation; give one of the two")
+        raise _InvalidArgument("unkeep", "is given together with generation; give one of the two")
 
 
 _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
@@ -302,48 +318,61 @@ _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
     ReleaseLeases: _check_release,
     KeepTarget: _check_keep,
     ReleaseHolder: _check_holder_release,
-    OpenSession: _check_opening,
+    OpenSession: _check_open_session,
     RenewSessions: _check_heartbeat,
     NoteStreamClosed: _check_stream_closed,
-    CloseSession: _check_closing,
-    NoteRefusal: _check_refusal,
+    CloseSession: _check_close_session,
+    NoteRefusal: _check_note_refusal,
 }
-"""The operations of holders. Every other one is a `Mutation`."""
+"""The validation function for each operation that holders send. All other operations use `_check_mutation`."""
 
 
 def _check_cleanups(cleanups: tuple[CleanupSpec, ...]) -> None:
+    """Validate a list of cleanups: their number, each cleanup, their total size, and that their targets do not
+    overlap.
+    """
     if len(cleanups) > CLEANUPS_MAX:
-        raise _Bad("cleanups", f"has {len(cleanups)} entries; at most {CLEANUPS_MAX} are allowed")
+        raise _InvalidArgument("cleanups", f"has {len(cleanups)} entries; at most {CLEANUPS_MAX} are allowed")
     earlier = TargetIndex()
     size = 0
     for position, each in enumerate(cleanups):
         field = f"cleanups[{position}]"
         try:
             _check_cleanup(each)
-        except _Bad as bad:
-            raise _Bad(bad.refusal.field.replace("cleanup", field, 1), str(bad)) from None
+        except _InvalidArgument as error:
+            raise _InvalidArgument(error.refusal.field.replace("cleanup", field, 1), str(error)) from None
         if earlier.owner(each.target) is not None or earlier.overlap(each.target) is not None:
-            raise _Bad(field, f"its target {each.target!r} overlaps that of an earlier cleanup; name each thing once")
+            raise _InvalidArgument(
+                field, f"its target {each.target!r} overlaps that of an earlier cleanup; name each thing once"
+            )
         earlier.take(each.target, position)
-        size += len("".join((each.target, *map("".join, each.parameters))).encode())
+        parameters_text = "".join(key + value for key, value in each.parameters)
+        size += len((each.target + parameters_text).encode())
     if size > CLEANUPS_BYTES_MAX:
-        raise _Bad("cleanups", f"has {size} bytes of parameters and targets; at most {CLEANUPS_BYTES_MAX} are allowed")
+        raise _InvalidArgument(
+            "cleanups", f"has {size} bytes of parameters and targets; at most {CLEANUPS_BYTES_MAX} are allowed"
+        )
 
 
 def _check_cleanup(cleanup: CleanupSpec) -> None:
-    _text("cleanup.handler", cleanup.handler, HANDLER_BYTES_MAX)
-    _pairs("cleanup.parameters", cleanup.parameters, PARAMETERS_MAX, PARAMETER_KEY_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX)
-    _target(cleanup.target)
+    _check_text("cleanup.handler", cleanup.handler, HANDLER_BYTES_MAX)
+    _check_key_value_pairs(
+        "cleanup.parameters", cleanup.parameters, PARAMETERS_MAX, PARAMETER_KEY_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX
+    )
+    _check_target(cleanup.target)
 
 
-def _target(target: str) -> None:
-    _text("cleanup.target", target, TARGET_BYTES_MAX)
+def _check_target(target: str) -> None:
+    """Validate that a target is within the size limits, and has the canonical form `scheme:/segment/segment`."""
+    _check_text("cleanup.target", target, TARGET_BYTES_MAX)
     if target.count("/") > TARGET_SEGMENTS_MAX:
-        raise _Bad("cleanup.target", f"has more than {TARGET_SEGMENTS_MAX} segments")
-    folder, _, last = target.rpartition("/")  # many targets share a folder, whose check is cached
+        raise _InvalidArgument("cleanup.target", f"has more than {TARGET_SEGMENTS_MAX} segments")
+    folder, _, last = target.rpartition("/")  # Many targets share a folder, so the folder's check is cached.
     if last in {"", ".", ".."} or not _is_canonical(f"{folder}/x"):
-        # Overlap is decided by segments: an empty or relative one would hide what a target contains.
-        raise _Bad("cleanup.target", "is not canonical: `scheme:/segment/segment`, no segment empty, `.` or `..`")
+        # Targets are compared segment by segment, so an empty, `.` or `..` segment could hide an overlap.
+        raise _InvalidArgument(
+            "cleanup.target", "is not canonical: `scheme:/segment/segment`, no segment empty, `.` or `..`"
+        )
 
 
 SETTINGS_MIN_MAX = {
@@ -363,85 +392,94 @@ SETTINGS = {*SETTINGS_MIN_MAX, "brake.enabled", "brake.share"}
 
 
 def _check_settings(operation: SetNamespace) -> None:
-    """Check each setting alone. `set_namespace` checks their combination with the unchanged ones."""
+    """Validate each namespace setting on its own. `set_namespace` checks that they are consistent with each other."""
     given = SETTINGS if operation.given is None else set(operation.given)
     if not given <= SETTINGS:
-        raise _Bad("given", f"names no setting: {min(given - SETTINGS)!r}")
+        raise _InvalidArgument("given", f"names no setting: {min(given - SETTINGS)!r}")
     for name, (least, most) in SETTINGS_MIN_MAX.items():
         if name in given:
             section, setting = name.split(".")
-            _number(name, getattr(getattr(operation, section), setting), least, most)
+            _check_range(name, getattr(getattr(operation, section), setting), least, most)
     if operation.brake_wait_ms_max is not None:
-        _number("brake.wait_ms_max", operation.brake_wait_ms_max, 1_000, GRACE_MS_MAX)
+        _check_range("brake.wait_ms_max", operation.brake_wait_ms_max, 1_000, GRACE_MS_MAX)
     for name in ("silence_wait_ms", "scratch_grace_ms"):
-        _number(f"cleanup.{name}", getattr(operation, name) or 0, 0, GRACE_MS_MAX)
+        _check_range(f"cleanup.{name}", getattr(operation, name) or 0, 0, GRACE_MS_MAX)
     if "brake.share" in given and not 0.0 < operation.brake.share < 1.0:
-        raise _Bad("brake.share", f"is {operation.brake.share}; it must be above 0 and below 1")
+        raise _InvalidArgument("brake.share", f"is {operation.brake.share}; it must be above 0 and below 1")
 
 
-def _check_fleet(operation: SetFleetBrake) -> None:
+def _check_fleet_brake_settings(operation: SetFleetBrake) -> None:
     given = set(operation.given)
     known = set(operation.settings.__struct_fields__)
     if not given <= known:
-        raise _Bad("given", f"names no setting: {min(given - known)!r}")
+        raise _InvalidArgument("given", f"names no setting: {min(given - known)!r}")
     if "holders_min" in given:
-        _number("holders_min", operation.settings.holders_min, 1, BRAKE_HOLDERS_MAX)
+        _check_range("holders_min", operation.settings.holders_min, 1, BRAKE_HOLDERS_MAX)
     if "share" in given and not 0.0 < operation.settings.share < 1.0:
-        raise _Bad("share", f"is {operation.settings.share}; it must be above 0 and below 1")
+        raise _InvalidArgument("share", f"is {operation.settings.share}; it must be above 0 and below 1")
 
 
 @lru_cache(maxsize=1_024)
-def _namespace(name: str, *, empty: bool) -> None:
-    """`empty` allows the empty name, which means the whole cluster."""
-    _text("namespace", name, NAMESPACE_BYTES_MAX, empty=empty)
+def _check_namespace_name(name: str, *, empty: bool) -> None:
+    """Validate a namespace name. If `empty` is True, also accept "", which means the whole cluster."""
+    _check_text("namespace", name, NAMESPACE_BYTES_MAX, empty=empty)
     if name and NAMESPACE_FORM.fullmatch(name) is None:
-        raise _Bad("namespace", NAMESPACE_FORM_MESSAGE)
+        raise _InvalidArgument("namespace", NAMESPACE_FORM_MESSAGE)
 
 
-def _ttl(ttl_ms: int, bounds: Bounds) -> None:
-    _number("ttl_ms", ttl_ms, bounds.ttl_ms_min, bounds.ttl_ms_max)
+def _check_ttl(ttl_ms: int, bounds: Bounds) -> None:
+    _check_range("ttl_ms", ttl_ms, bounds.ttl_ms_min, bounds.ttl_ms_max)
 
 
-def _ids(field: str, ids: tuple[str, ...]) -> None:
+def _check_ids(field: str, ids: tuple[str, ...]) -> None:
+    """Validate that a list of ids is neither empty nor too long, and that no id is empty or too long."""
     if not ids:
-        raise _Bad(field, "is empty; name at least one")
+        raise _InvalidArgument(field, "is empty; name at least one")
     if len(ids) > ITEMS_PER_OPERATION_MAX:
-        raise _Bad(field, f"has {len(ids)} items; at most {ITEMS_PER_OPERATION_MAX} go into one request")
+        raise _InvalidArgument(field, f"has {len(ids)} items; at most {ITEMS_PER_OPERATION_MAX} go into one request")
     for item in ids:
         if not 0 < len(item) <= ID_BYTES_MAX:
-            _text(field, item, ID_BYTES_MAX)
+            _check_text(field, item, ID_BYTES_MAX)
 
 
-def _text(field: str, value: str, bytes_max: int, *, empty: bool = False) -> None:
+def _check_text(field: str, value: str, bytes_max: int, *, empty: bool = False) -> None:
+    """Validate that a string is valid UTF-8 of at most `bytes_max` bytes, without control characters.
+
+    The empty string is accepted only if `empty` is True.
+    """
     if value.isascii() and 0 < len(value) <= bytes_max and value.isprintable():
         return
     if not value:
         if empty:
             return
-        raise _Bad(field, "is empty; it needs a value")
+        raise _InvalidArgument(field, "is empty; it needs a value")
     size = len(value.encode("utf-8", "surrogatepass"))
     if size > bytes_max:
-        raise _Bad(field, f"is {size} bytes long; at most {bytes_max} bytes are allowed")
+        raise _InvalidArgument(field, f"is {size} bytes long; at most {bytes_max} bytes are allowed")
     if _SURROGATE.search(value):
-        raise _Bad(field, "is not valid UTF-8")
+        raise _InvalidArgument(field, "is not valid UTF-8")
     if _CONTROL.search(value):
-        raise _Bad(field, "contains a control character; use printable text")
+        raise _InvalidArgument(field, "contains a control character; use printable text")
 
 
-def _number(field: str, value: int, least: int, most: int) -> None:
+def _check_range(field: str, value: int, least: int, most: int) -> None:
     if not least <= value <= most:
-        raise _Bad(field, f"is {value}; it must be from {least} to {most}", value=value, minimum=least, maximum=most)
+        raise _InvalidArgument(
+            field, f"is {value}; it must be from {least} to {most}", value=value, minimum=least, maximum=most
+        )
 
 
-def _pairs(field: str, pairs: Labels, most: int, key_max: int, value_max: int) -> None:
-    before: str | None = None
+def _check_key_value_pairs(field: str, pairs: Labels, most: int, key_max: int, value_max: int) -> None:
+    """Validate labels or parameters: their number, each key and value, and that the keys are sorted and unique."""
+    previous_key: str | None = None
     if len(pairs) > most:
-        raise _Bad(field, f"has {len(pairs)} entries; at most {most} are allowed")
+        raise _InvalidArgument(field, f"has {len(pairs)} entries; at most {most} are allowed")
     for key, value in pairs:
         text = key + value
         if not (0 < len(key) <= key_max and len(value) <= value_max and text.isascii() and text.isprintable()):
-            _text(f"{field}.key", key, key_max)  # only an unusual pair pays for these names
-            _text(f"{field}[{key}]", value, value_max, empty=True)
-        if before is not None and key <= before:
-            raise _Bad(field, "must be sorted by key, each key once")
-        before = key
+            # This is the slow path: the field names are formatted only for a pair that fails the quick check above.
+            _check_text(f"{field}.key", key, key_max)
+            _check_text(f"{field}[{key}]", value, value_max, empty=True)
+        if previous_key is not None and key <= previous_key:
+            raise _InvalidArgument(field, "must be sorted by key, each key once")
+        previous_key = key

@@ -1,8 +1,9 @@
-"""When a handler asks its store whether a thing is still in use, although no lease says so (I18).
+"""Decides when a handler must check with its store that a thing without leases is really unused (I18).
 
-The kernel knows the lock of an open block, and a file system knows when a thing last changed. Either can only put a
-cleanup off, and neither is asked once an operator has ordered it. The release of one holder is no such order if
-the lease of another has expired, because that one may still be at work.
+There are two such checks, called witnesses: whether an open `with` block still has its lock on the file, and when the
+file last changed. A witness can only postpone a cleanup. Both checks are skipped once an operator has ordered the
+cleanup. Revoking one holder's lease does not count as such an order if another holder's lease has expired, because that
+other holder may still be working.
 """
 
 from msgspec.structs import replace
@@ -13,21 +14,36 @@ from garbagetruck.cluster.machine.model import Cause, Lease, Resource
 from garbagetruck.cluster.machine.state import State
 
 QUIET_MS_MAX = 10_000
-"""A shorter TTL replaces it, so that the things of an ordinary crash are not cleaned later."""
+"""The longest time for which a dead holder's file must be unchanged before it is deleted.
+
+If the lease's TTL is shorter, the TTL is used instead, so that this check does not delay the cleanup after an ordinary
+crash.
+"""
 PAUSE_MS_PER_LOCK = 4
-"""Each look at a lock ends in the log. So the more things are locked, the less often each is looked at."""
+"""The delay between two checks of a locked file, per locked file in the cluster.
+
+Every check writes to the log, so the more files are locked, the less often each file is checked.
+"""
 LOCKED_MS_MAX = 600_000
-"""An operator hears of a lock that outlasts its lease by more."""
+"""How long a file may stay locked after its last lease has ended before the operator is notified."""
 
 
 def note_death(state: State, lease: Lease) -> None:
-    """Call it just before a heartbeat lease expires. A child of its holder may go on writing."""
+    """Require a temporary thing to stay unchanged for a while before its deletion, because its holder has died.
+
+    A child process of the holder may still be writing. Call this just before a heartbeat lease expires.
+    """
     if state.features.witnesses and DRAWN_NAME.search(lease.resource):
-        transitions.mark_quiet(state, state.resources[lease.namespace, lease.resource], min(lease.ttl_ms, QUIET_MS_MAX))
+        resource = state.resources[lease.namespace, lease.resource]
+        transitions.mark_quiet(state, resource, min(lease.ttl_ms, QUIET_MS_MAX))
 
 
 def with_writer(state: State, orphan: Resource) -> Resource:
-    """Carry a temporary thing's wait for a writer over a new lease. The caller stores the result."""
+    """Return the orphan with `quiet_ms` set if it is a temporary thing whose cleanup is waiting for a writer to finish.
+
+    Call this when the orphan gets a new lease, so that the wait also applies after that lease. The caller stores the
+    result.
+    """
     answer = state.answers.rows.get(orphan.key)
     waits_for_writer = answer is not None and not answer.is_locked and DRAWN_NAME.search(orphan.name)
     if waits_for_writer and state.features.timed_waits:
@@ -36,20 +52,28 @@ def with_writer(state: State, orphan: Resource) -> Resource:
 
 
 def quiet_ms(state: State, resource: Resource) -> int | None:
-    """For how long a due thing must not have changed. 0: only its lock counts. None: nothing is asked."""
+    """Return how long a due resource's thing must have been unchanged before the handler may delete it.
+
+    0 means that the handler checks only the thing's lock. None means that it checks nothing, because an operator has
+    ordered the cleanup.
+    """
     why = resource.why
-    is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""  # a holder itself names nobody
+    # The actor is empty if the holder itself ended the lease.
+    is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""
     if resource.grace_ended or (is_revoked and not resource.lost_a_lease):
         return None
-    return resource.quiet_ms if resource.quiet_ms and _may_wait_for_writer(state, resource) else 0
+    if resource.quiet_ms and _may_wait_for_writer(state, resource):
+        return resource.quiet_ms
+    return 0
 
 
 def orphaned_for_ms(state: State, resource: Resource) -> int:
-    """How long ago the last lease of a temporary thing ended. 0: nobody needs to look for a later change.
+    """Return how long ago a temporary thing's last lease ended, so that the handler can check for changes since then.
 
-    A timeout can end a block while its thread or child goes on writing. Only a change after the release shows that.
+    Return 0 if that check is not needed. A timeout can end a `with` block while one of its threads or child processes
+    is still writing, and only a change after the release reveals such a writer.
     """
-    if resource.quiet_ms:  # its holder has died, so every recent change counts
+    if resource.quiet_ms:  # The holder has died, so the handler already checks for any recent change.
         return 0
     if DRAWN_NAME.search(resource.name) and _may_wait_for_writer(state, resource):
         return max(0, state.clock_ms - resource.orphaned_ms)
@@ -57,15 +81,19 @@ def orphaned_for_ms(state: State, resource: Resource) -> int:
 
 
 def _may_wait_for_writer(state: State, resource: Resource) -> bool:
-    if not resource.is_intact:  # a cleanup that has begun changes the thing itself
+    """Return True if the cleanup may still be postponed for a writer. The namespace's `silence_wait_ms` limits the
+    wait.
+    """
+    if not resource.is_intact:  # A recent change may have been made by an earlier cleanup attempt.
         return False
-    answer = state.answers.rows.get(resource.key)  # the wait counts from the first look, which a pause may delay
+    # The wait counts from the handler's first check, because a pause of cleanups may have delayed that check.
+    answer = state.answers.rows.get(resource.key)
     waited_ms = state.clock_ms - answer.since_ms if answer and not answer.is_locked else 0
     return waited_ms < state.namespaces[resource.namespace].silence_wait_ms
 
 
 def locked(state: State) -> list[Resource]:
-    """The orphans whose lock has outlasted their last lease by more than `LOCKED_MS_MAX`, the oldest first."""
+    """Return the orphans that are still locked more than `LOCKED_MS_MAX` after their last lease ended, oldest first."""
     found = (state.resources[key] for key in state.answers.locked)
     late = (each for each in found if each.orphaned_ms + LOCKED_MS_MAX < state.clock_ms)
     return sorted(late, key=lambda each: (each.orphaned_ms, each.key))
