@@ -180,7 +180,7 @@ def read_former(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Sta
     chunks = iter(chunks)
     found = _read_until_end_marker(chunks, level)
     for _ in chunks:
-        raise Unreadable("a snapshot goes on after its end marker")
+        raise Unreadable("the snapshot has extra data after its end marker")
     return found
 
 
@@ -203,10 +203,12 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
             snapshot.require_all(rows, count)
             return state, succession
         if kind != ChunkKind.LATER_ENTRIES:
-            raise Unreadable(f"{snapshot.NAMES[kind]} chunk found where log entries must follow a snapshot")
+            raise Unreadable(
+                f"expected log entries after the backup's snapshot, but found a {snapshot.NAMES[kind]} chunk"
+            )
         for entry in rows:
             _replay_entry(machine, entry)
-    raise Unreadable("a snapshot is cut short")
+    raise Unreadable("the snapshot is truncated: its end marker is missing")
 
 
 def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
@@ -222,7 +224,8 @@ def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
     except Exception as error:
         entry_id = f"{entry.index}:{isal_zlib.crc32(entry.payload):08x}"
         raise Unreadable(
-            f"entry {entry_id} behind it cannot be applied ({error!r}); restore once more with it in node.skip_entries"
+            f"the backup's log entry {entry_id} cannot be applied ({error!r}); to skip that entry, add it to "
+            "node.skip_entries and run the restore again"
         ) from error
 
 
@@ -230,6 +233,7 @@ def _apply_succession(state: State, succession: Succession) -> None:
     """Begin the next incarnation. Raise `Unreadable` if the state has no cluster id or the new number is not higher."""
     if not state.cluster_id or succession.incarnation <= state.incarnation:
         raise Unreadable(
-            f"incarnation {succession.incarnation} cannot follow {state.incarnation} of {state.cluster_id!r}"
+            f"cannot restore incarnation {state.incarnation} of cluster {state.cluster_id!r} as incarnation "
+            f"{succession.incarnation}: the backup must have a cluster id, and the new number must be higher"
         )
     begin_incarnation(state, succession)

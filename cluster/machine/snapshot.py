@@ -141,9 +141,13 @@ _row_decoders: dict[int, msgspec.msgpack.Decoder[list[Row]]] = {
 
 
 def frame(kind: int, rows: list[Row]) -> bytes:
-    """Encode rows as one compressed chunk, prefixed with its length and checksum."""
+    """Encode rows as one compressed chunk, prefixed with its length and checksum.
+
+    An oversized chunk fails an assertion, because the log would otherwise be truncated in favour of an unreadable
+    snapshot.
+    """
     plain = _encoder.encode((int(kind), rows))
-    assert len(plain) <= CHUNK_BYTES_MAX, f"{NAMES[kind]}: the log would be cut behind a snapshot that nobody can read"
+    assert len(plain) <= CHUNK_BYTES_MAX, f"a {NAMES[kind]} chunk is too large: nobody can read such a snapshot"
     body = isal_zlib.compress(plain, COMPRESSION_LEVEL)
     return PREFIX.pack(len(body), isal_zlib.crc32(body)) + body
 
@@ -157,7 +161,7 @@ def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, St
     chunks = iter(chunks)
     found = read_one(chunks, level)
     for _ in chunks:
-        raise Unreadable("a snapshot goes on after its end marker")
+        raise Unreadable("the snapshot has extra data after its end marker")
     return found
 
 
@@ -180,7 +184,7 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
         state.digest.keep_up()
         count += 1
     else:
-        raise Unreadable("a snapshot is cut short")
+        raise Unreadable("the snapshot is truncated: its end marker is missing")
     tables.finish()
     require_digest(state, header)
     state.index_delays()
@@ -191,22 +195,22 @@ def read_one(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) -> tuple[Header
 def require_all(end: list[Row], count: int) -> None:
     """Raise `Unreadable` unless the rows of the end marker, `end`, state that the snapshot has `count` chunks."""
     if end != [count]:
-        raise Unreadable(f"a snapshot of {end} chunks has {count}")
+        raise Unreadable(f"the snapshot has {count} chunks, but its end marker expects {end}")
 
 
 def require_digest(state: State, header: Header) -> None:
     """Raise `Unreadable` unless the state's digest matches the digest in the snapshot's header."""
     if digest_of(state) != header.digest:
-        raise Unreadable("a snapshot's content does not have the digest that its header tells")
+        raise Unreadable("the snapshot's content does not match the digest in its header")
 
 
 def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
     """Decode the header from a snapshot's first chunk. Raises `Unreadable` or `FormatTooNew`."""
     kind, rows = open_chunk(chunk, level)
     if kind != ChunkKind.HEADER:
-        raise Unreadable("a snapshot begins with its header")
+        raise Unreadable("the snapshot does not begin with a header")
     if len(rows) != 1:
-        raise Unreadable(f"a snapshot has one header, not {len(rows)}")
+        raise Unreadable(f"the snapshot has {len(rows)} headers, but must have exactly one")
     header: Header = rows[0]
     return header
 
@@ -214,7 +218,7 @@ def header_in(chunk: bytes, level: int = LEVEL_NEWEST) -> Header:
 def open_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
     """Verify, decompress and decode a chunk, and return its kind and rows. Raises `Unreadable` or `FormatTooNew`."""
     if len(chunk) < PREFIX.size:
-        raise Unreadable("a chunk is shorter than its prefix")
+        raise Unreadable("a snapshot chunk is too short to contain its length and checksum")
     length, checksum = PREFIX.unpack_from(chunk)
     body = memoryview(chunk)[PREFIX.size :]
     if length != len(body) or isal_zlib.crc32(body) != checksum:
@@ -464,9 +468,9 @@ class Loader:
             ChunkKind.FLEET_MISSING: lambda missing: state.fleet_missing.update(dict.fromkeys(missing)),
         }
         if kind not in custom_loaders and table is None:
-            raise Unreadable(f"a second {NAMES[kind]} chunk")
+            raise Unreadable(f"the snapshot has an unexpected {NAMES[kind]} chunk")
         if not rows:
-            raise Unreadable(f"a {NAMES[kind]} chunk without rows")
+            raise Unreadable(f"the snapshot has a {NAMES[kind]} chunk without rows")
         if kind not in custom_loaders:
             assert isinstance(table, PlainTable), "a table of another class has a loader of its own"
             for row in rows:
@@ -657,7 +661,7 @@ def _decode_resource_rows(rows: list[bytes]) -> tuple[list[_Outline], list[Resou
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Unreadable(f"a resource cannot be decoded: {error}") from error
     if any((each.state is ResourceState.CLAIMED) != (each.claim is not None) for each in others):
-        raise Unreadable("a resource is claimed without a claim, or has one without being claimed")
+        raise Unreadable("a resource in the snapshot is inconsistent: its state and its claim do not match")
     return outlines, others
 
 
@@ -714,7 +718,7 @@ class Inspection:
         high.
         """
         if self._is_over:
-            raise Unreadable("a snapshot goes on after its end marker")
+            raise Unreadable("the snapshot has extra data after its end marker")
         if self._header is None:
             self._header = header_in(chunk, self._level)
             load_header(self._rest, self._header)
@@ -726,7 +730,7 @@ class Inspection:
     def finish(self) -> None:
         """Verify that the snapshot is complete and matches its digest. Raises `Unreadable` if it does not."""
         if not self._is_over:
-            raise Unreadable("a snapshot is cut short")
+            raise Unreadable("the snapshot is truncated: its end marker is missing")
         self._rest.digest.total = self._sum
         require_digest(self._rest, self.header)
 
