@@ -1,1 +1,1 @@
-"""One cluster node: the replicated machine and everything that feeds, serves and observes it."""
+"""One cluster node: the replicated state machine, and the code that writes to it, serves it and monitors it."""

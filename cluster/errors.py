@@ -1,8 +1,14 @@
-"""Operating errors: failures of network, quorum and load. Nodes raise them, and `api/errors.py` gives each a status."""
+"""Operating errors: calls that fail because of the network, a lost quorum or too much load.
+
+Nodes raise these errors, and `api/errors.py` maps each of them to a gRPC status.
+"""
 
 
 class OperatingError(Exception):
-    """The root of failures of network, quorum and load. Never a refusal, never a bug."""
+    """The base class for failures that the network, a lost quorum or too much load cause.
+
+    It is never used for an operation that the state machine refuses, or for a bug.
+    """
 
     retry_after_ms: int = 200
 
@@ -10,15 +16,15 @@ class OperatingError(Exception):
         super().__init__(message)
         self.advice = advice
         self.leader = leader
-        """API address of the leader, where one is known."""
+        """The API address of the leader, or None if it is not known."""
 
 
 class NoLeader(OperatingError):
-    """No leader is known, or it could not be reached, within the deadline. Nothing was applied."""
+    """No leader was known or reachable before the deadline. Nothing was applied."""
 
 
 class NoQuorum(OperatingError):
-    """There is a leader, and no majority answers it. Nothing was applied."""
+    """There is a leader, but it cannot reach a majority of the voters. Nothing was applied."""
 
 
 class Starting(OperatingError):
@@ -26,7 +32,7 @@ class Starting(OperatingError):
 
 
 class NotLeader(OperatingError):
-    """The node asked is not the leader (any more). Nothing was applied."""
+    """The node that received the request is not the leader. Nothing was applied."""
 
 
 class Overloaded(OperatingError):
@@ -34,41 +40,41 @@ class Overloaded(OperatingError):
 
 
 class StorageLow(OperatingError):
-    """A disk is almost full, and its remaining space is kept for renewals. Nothing was applied."""
+    """A disk is almost full, and its remaining space is reserved for lease renewals. Nothing was applied."""
 
 
 class MemoryLow(OperatingError):
-    """A node's memory is almost used up, and the rest is kept for renewals. Nothing was applied."""
+    """A node is almost out of memory, and the rest is reserved for lease renewals. Nothing was applied."""
 
 
 class FeatureNotEnabled(OperatingError):
-    """Not every member's feature level is as high as an operation needs. Nothing was applied."""
+    """The operation needs a higher feature level than some member of the cluster supports. Nothing was applied."""
 
 
 class Draining(OperatingError):
-    """The node is shutting down and takes no new work. Nothing was applied."""
+    """The node is shutting down and accepts no new work. Nothing was applied."""
 
 
 class NotSealed(OperatingError):
-    """The operation was not yet sealed into a batch at its deadline. Nothing was applied."""
+    """The operation's deadline passed before it was put into a batch for the Raft log. Nothing was applied."""
 
 
 class TransferFailed(OperatingError):
-    """Leadership was not handed over: the node cannot take it, or did not in time. No operation is concerned."""
+    """A leadership transfer failed, because the target node cannot become leader or did not do so in time."""
 
 
 class StorageAbsent(OperatingError):
-    """The node has no storage configured."""
+    """The node has no backup storage configured."""
 
 
 class StorageAway(OperatingError):
-    """The storage outside the nodes cannot be reached, or does not answer."""
+    """The backup storage cannot be reached, or does not respond."""
 
     retry_after_ms = 1_000
 
 
 class StorageRefused(OperatingError):
-    """The storage refused the request. A retry does not help."""
+    """The backup storage refused the request. A retry does not help."""
 
 
 class SnapshotNotTaken(OperatingError):
@@ -78,10 +84,10 @@ class SnapshotNotTaken(OperatingError):
 
 
 class MemberUnreachable(OperatingError):
-    """The node that a call names does not answer this one."""
+    """The member that the request names does not respond to this node."""
 
     retry_after_ms = 1_000
 
 
 class OutcomeUnknown(OperatingError):
-    """The operation was sealed, or sent to the leader, and no answer came. It may or may not be applied."""
+    """The operation was proposed or forwarded to the leader, but no result arrived. It may or may not be applied."""

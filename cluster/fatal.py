@@ -1,7 +1,9 @@
-"""Errors that end a node, and guards for callbacks and tasks, whose exceptions asyncio would only log.
+"""Fatal errors that stop a node, and wrappers that make an exception in a callback or background task fatal.
 
-An error's text is the node's last log line: what is wrong, where, and what the operator should do. It contains no
-secret and no client data. `lifecycle` ends the process.
+Without the wrappers, asyncio would only log such an exception. `node/lifecycle.py` exits the process.
+
+The message of a fatal error is the node's last log line. It states what is wrong, where, and what the operator should
+do. It contains no secret and no client data.
 """
 
 import asyncio
@@ -25,7 +27,7 @@ class EntryTooNew(Exception):
 
 
 class EntryNotApplied(Exception):
-    """The machine could not apply an entry. This is a bug; the text says how to skip the entry."""
+    """The state machine failed to apply a log entry. This is a bug, and the message explains how to skip the entry."""
 
     def __init__(self, index: int, payload: bytes, error: BaseException) -> None:
         self.index = index
@@ -38,7 +40,7 @@ class EntryNotApplied(Exception):
 
 
 class StateDiverged(Exception):
-    """Most nodes have another state than this one, at the same entry of the same log (I3)."""
+    """This node's state differs from that of most other nodes after they applied the same log entry (I3)."""
 
     def __init__(self, *, node_id: str, index: int, own: int, right: int, agreeing: tuple[str, ...]) -> None:
         super().__init__(
@@ -50,7 +52,10 @@ class StateDiverged(Exception):
 
 
 class CopyServed(Exception):
-    """Another process serves a copy of this node's folder. Both would vote and acknowledge independently (I2)."""
+    """Another process is running on a copy of this node's data folder.
+
+    The two processes would vote and acknowledge entries independently under one node id (I2).
+    """
 
     def __init__(self, seen: str) -> None:
         super().__init__(
@@ -63,40 +68,44 @@ class CopyServed(Exception):
 ResultT = TypeVar("ResultT")
 
 OnFatal = Callable[[BaseException], None]
-"""Ends the process, promptly and with a failure."""
+"""A callback that promptly exits the process with a failure status."""
 
 
 def or_die(callback: Callable[[], None], on_fatal: OnFatal) -> Callable[[], None]:
-    """`callback`, whose exceptions go to `on_fatal` instead of asyncio's log."""
+    """Wrap `callback` so that its exceptions are passed to `on_fatal`, and not just logged by asyncio."""
 
-    def guarded() -> None:
+    def guarded_callback() -> None:
         try:
             callback()
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is a bug, and the node must not outlive it
+        except Exception as error:  # noqa: BLE001 - any exception here is a bug, so the node must exit
             on_fatal(error)
 
-    return guarded
+    return guarded_callback
 
 
 class Tasks:
-    """The background tasks of one part of a node. An exception from any of them ends the node."""
+    """A group of background tasks for one component of a node. An exception in any of the tasks stops the node."""
 
     def __init__(self, on_fatal: OnFatal) -> None:
         self._on_fatal = on_fatal
         self._running: dict[asyncio.Task[Any], None] = {}
-        """Not a set, so that a simulation cancels them in a repeatable order."""
+        """The unfinished tasks.
+
+        This is a dict and not a set, so that a simulation cancels them in a repeatable order.
+        """
 
     def __len__(self) -> int:
         return len(self._running)
 
     def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        """Run the coroutine as a background task whose result nobody awaits."""
         _ = self.create(coroutine, name)
 
     def create(self, coroutine: Coroutine[Any, Any, ResultT], name: str) -> asyncio.Task[ResultT]:
-        """Like `start`, for a task whose result is awaited."""
+        """Run the coroutine as a background task, and return the task so that the caller can await its result."""
         task = asyncio.create_task(coroutine, name=name)
         self._running[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def cancel(self) -> None:
@@ -111,7 +120,7 @@ class Tasks:
         self.cancel()
         await self.wait()
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._running[task]
         if not task.cancelled() and (error := task.exception()) is not None:
             self._on_fatal(error)

@@ -1,7 +1,9 @@
-"""The interfaces between a node and its API: the gateway to the machine, and smaller ones.
+"""The interfaces through which the gRPC API uses the rest of a node. The main one, `Gateway`, leads to the state
+machine.
 
-The API knows only these interfaces, and nothing of handlers, peer connections or Prometheus. The node implements
-`Gateway` in `replication/submit.py`; tests implement it over a bare machine. Everything runs on the node's main loop.
+The API depends only on these interfaces, and not on handlers, peer connections or Prometheus. The node implements
+`Gateway` in `replication/submit.py`; tests implement it over a bare state machine. Everything runs on the node's main
+loop.
 """
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
@@ -31,18 +33,23 @@ class Consistency(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ReadView:
-    """What a read may answer from. Use it before the next await: the machine moves on."""
+    """The state from which a read request may be answered. Use it before the next `await`, because the state keeps
+    changing.
+    """
 
     machine: Machine
     clock_ms: int
-    """Cluster time to count remaining times from: never before the machine's own."""
+    """The cluster time from which remaining times are computed. It is never earlier than the state machine's clock."""
     applied_index: int
     age_ms: int
-    """An upper bound on the view's age: 0 if linearizable, else the time since a leader was heard; -1 if unknown."""
+    """An upper bound on how stale the view is, or -1 if that is unknown.
+
+    It is 0 for a linearizable read, and otherwise the time since the last contact with a leader.
+    """
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The node's position, which every response carries."""
+    """The header of every API response: which node answered, who leads, and how far the node has applied the log."""
 
     cluster_id: str
     node_id: str
@@ -53,38 +60,44 @@ class Header(msgspec.Struct, frozen=True):
     clock_ms: int
     age_ms: int
     incarnation: int
-    """0 until this node has applied the cluster's first entry."""
+    """The cluster's incarnation number, which a restore raises. It is 0 until this node has applied the first entry."""
 
 
 class Gateway(Protocol):
-    """Access to the replicated machine from any node."""
+    """Reads and writes the replicated state machine from any node, whether it is the leader or a follower."""
 
     def header(self) -> Header: ...
 
     def entered_ms(self) -> int:
-        """Cluster time for `entered_ms` of an operation made now: never ahead of the leader's."""
+        """Return the cluster time for the `entered_ms` field of a new operation. It is never ahead of the leader's
+        clock.
+        """
         ...
 
     async def submit(self, operations: Sequence[ClientOperation], *, timeout_s: float) -> Sequence[Outcome]:
-        """Apply the operations in order, one outcome each; together in one batch where it has room.
+        """Replicate and apply the operations in order, and return one outcome for each.
 
-        Raises `OperatingError` subclasses as their names say. `timeout_s` is positive.
+        The operations share one log entry if it has room for them. `timeout_s` must be positive. Raises a subclass of
+        `OperatingError` on failure.
         """
         ...
 
     async def read(self, consistency: Consistency, *, timeout_s: float) -> ReadView:
-        """Wait until the machine may answer. Raises `NoLeader`, `NoQuorum`, `Starting`, `NotLeader`."""
+        """Wait until the local state is current enough for `consistency`, and return a view of it.
+
+        Raises `NoLeader`, `NoQuorum`, `Starting` or `NotLeader`.
+        """
         ...
 
     async def transfer_leadership(self, to: str, *, timeout_s: float) -> str:
-        """Make `to` the leader, or the most advanced peer if `to` is empty. Returns the new leader.
+        """Make `to` the leader, or the most up-to-date peer if `to` is empty. Return the new leader.
 
-        Raises `TransferFailed`, and what `submit` raises. Harmless to repeat.
+        The call is idempotent. Raises `TransferFailed`, or any error that `submit` raises.
         """
         ...
 
     async def wait_applied_past(self, event_index: int) -> None:
-        """Return when the machine's last event index exceeds `event_index` (for Watch)."""
+        """Wait until the index of the state machine's last event exceeds `event_index`. The Watch RPC uses this."""
         ...
 
 
@@ -95,56 +108,62 @@ class CleanupResolver(Protocol):
     """The API's view of the registered handlers."""
 
     def complete(self, handler: str, parameters: Mapping[str, str]) -> CleanupSpec:
-        """Check what a client named, and derive its canonical target. No I/O.
+        """Validate the handler and parameters that a client gave, and return the cleanup with its canonical target.
 
-        Raises the `CallError` of `errors.unknown_handler`, `handler_disabled` or `invalid_parameters`.
+        Performs no I/O. Raises the `CallError` of `errors.unknown_handler`, `handler_disabled` or `invalid_parameters`.
         """
         ...
 
     def search_spelling(self, text: str) -> str:
-        """A target that somebody searches for, as the cluster spells it."""
+        """Convert a target or file path from a search request to the form in which the cluster stores targets."""
         ...
 
     def own_spelling(self, cleanup: CleanupSpec) -> str:
-        """Its target, spelled with the place where its store is now. See `store_comparison`."""
+        """Return the cleanup's target with the current location of its store, which may have moved.
+
+        See `store_comparison`.
+        """
         ...
 
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
-        """Whether this cleanup, which `complete` accepted, can decide to keep its resource."""
+        """Return True if the handler may decide to keep the resource. `complete` must have accepted the cleanup."""
         ...
 
     def knows(self, handler: str) -> bool:
-        """Whether it is registered on this node."""
+        """Return True if the handler is registered on this node."""
         ...
 
     def has_workers(self, handler: str) -> bool:
-        """Whether it is registered on this node with the kind `worker`."""
+        """Return True if the handler is registered on this node with the kind `worker`."""
         ...
 
     def disabled(self) -> Mapping[str, str]:
-        """The handlers of this node that clean nothing now, each with the reason."""
+        """Return the handlers that are disabled on this node, each with the reason."""
         return {}
 
     def temporary_roots(self) -> Sequence[tuple[str, TemporaryRoot]]:
-        """The roots and buckets of all handlers, each with its handler's name."""
+        """Return (handler name, root) for every folder or bucket in which clients can create temporary files."""
         return ()
 
     def built_in_roots(self) -> Sequence[TemporaryRoot]:
-        """Those of them that need no call of a plug-in, which might fail."""
+        """Return the temporary roots of the built-in handlers only. This calls no plug-in code, which might fail."""
         return ()
 
     def per_host_handlers(self) -> Sequence[str]:
-        """The handlers whose workers have roots of their own."""
+        """Return the names of the `per_host` handlers, whose workers each clean a root on their own host."""
         return ()
 
     async def is_there(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
-        """Whether the handler finds something at this target. None if it cannot tell."""
+        """Return whether the target exists in the handler's store, or None if the handler cannot determine that."""
         del handler, parameters
         return None
 
 
 class WorkerRefused(Exception):
-    """The leader does not take a worker. `reason` is a name of `ErrorReason`, and `problem` includes the remedy."""
+    """The leader rejects a worker's request.
+
+    `reason` is the name of an `ErrorReason`, and `problem` describes what is wrong and how to fix it.
+    """
 
     def __init__(self, reason: str, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")
@@ -154,12 +173,12 @@ class WorkerRefused(Exception):
 
 
 class WorkerCalls(Protocol):
-    """Access to the leader's workers from any node."""
+    """Routes the RPCs of workers to the leader, from any node."""
 
     async def call(self, request: Message, grant: Grant, *, timeout_s: float) -> Any:
-        """Have the leader answer a checked request of `WorkerService`, or `ListHandlers`, for a caller with `grant`.
+        """Send a validated `WorkerService` or `ListHandlers` request to the leader, and return the response.
 
-        Raises `WorkerRefused` and `OperatingError`. Harmless to repeat.
+        `grant` holds the caller's permissions. The call is idempotent. Raises `WorkerRefused` or `OperatingError`.
         """
         ...
 
@@ -168,7 +187,9 @@ class MemberCheck(Protocol):
     """Checks a new member against this node's settings."""
 
     def problem(self, member: MemberRecord) -> tuple[str, str] | None:
-        """The field at fault and its problem, if no node of this cluster could connect to the member."""
+        """Return (invalid field, problem) if no node of this cluster could connect to the member, and otherwise
+        None.
+        """
         ...
 
 
@@ -177,32 +198,35 @@ class PeerUnreachable(Exception):
 
 
 class PeerStatus(Protocol):
-    """The status of this node and of its peers."""
+    """Provides the status of this node and of its peers."""
 
     def own(self) -> NodeStatus:
-        """This node, at this moment."""
+        """Return this node's current status."""
         ...
 
     async def ask(self, member: MemberRecord, *, check_s: float = 0.0) -> NodeStatus:
-        """Its status, with the `failures` of a check of up to `check_s`. Raises `PeerUnreachable`. Has no deadline."""
+        """Request a member's status. With `check_s`, the member first runs a health check of at most that many seconds.
+
+        The result of the check is in `NodeStatus.failures`. The caller must set a timeout. Raises `PeerUnreachable`.
+        """
         ...
 
 
 class MethodObserver(Protocol):
-    """What is counted of one method."""
+    """Records the metrics of one gRPC method."""
 
     def started(self) -> None:
-        """A call began."""
+        """Record that a call has started."""
 
     def finished(self, code: str, seconds: float) -> None:
-        """It ended with this status code (as `OK`, `NOT_FOUND`) after so long."""
+        """Record that a call has ended after `seconds` with the status `code`, such as `OK` or `NOT_FOUND`."""
 
 
 class CallObserver(Protocol):
-    """Where calls are counted."""
+    """Provides the metrics recorder for each gRPC method."""
 
     def method(self, service: str, method: str, kind: str) -> MethodObserver:
-        """The counters of one method; called once for each.
+        """Return the metrics recorder for one gRPC method. This is called once for each method.
 
         `kind` is unary, server_stream, client_stream or bidi_stream.
         """
@@ -214,7 +238,7 @@ class CallObserver(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotRecord:
-    """A complete snapshot in the storage. Meanings and units are those of cluster.proto."""
+    """The metadata of a complete snapshot in the backup storage. cluster.proto documents the fields and their units."""
 
     id: str
     node_id: str
@@ -232,13 +256,13 @@ class SnapshotRecord:
 
     @property
     def place(self) -> str:
-        """A sort key: later snapshots have greater keys."""
+        """The key by which snapshots are sorted. A later snapshot has a greater key."""
         return f"{self.incarnation:019d}.{self.applied_index:019d}.{self.id}"
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """The progress of a verification. It ends at the first damage or the last chunk."""
+    """A progress report from verifying a snapshot. Verification stops at the first damage or after the last chunk."""
 
     snapshot: SnapshotRecord
     chunks: int
@@ -248,37 +272,38 @@ class Verified:
 
 
 class UnknownSnapshot(Exception):
-    """The storage has no such snapshot, or none any more."""
+    """The requested snapshot is not in the backup storage. It never existed, or it was deleted."""
 
 
 class SnapshotSource(Protocol):
-    """A node's access to the snapshots in the storage. Runs on the node's main loop.
+    """Creates, lists and verifies the snapshots in the backup storage. Runs on the node's main loop.
 
-    Each raises `StorageAbsent`, `StorageAway`, `StorageRefused`.
+    The methods that use the storage raise `StorageAbsent`, `StorageAway` or `StorageRefused`.
     """
 
     async def create(self, member: MemberRecord | None, request_id: str, *, timeout_s: float) -> SnapshotRecord:
-        """Have `member` take a snapshot and copy it; None is this node. Goes on when `timeout_s` is over.
+        """Make `member`, or this node if it is None, take a snapshot and upload it to the storage.
 
-        Raises `SnapshotNotTaken`, `MemberUnreachable`, `FeatureNotEnabled`, `Overloaded`, `OutcomeUnknown`.
+        The work continues in the background after `timeout_s`. Raises `SnapshotNotTaken`, `MemberUnreachable`,
+        `FeatureNotEnabled`, `Overloaded` or `OutcomeUnknown`.
         """
         ...
 
     async def list(self) -> Sequence[SnapshotRecord]:
-        """All complete snapshots."""
+        """Return all complete snapshots in the storage."""
         ...
 
     def save(self) -> AsyncGenerator[bytes, None]:
-        """A snapshot of this node as a file, in chunks of at most 1 MiB. It needs no storage.
+        """Take a snapshot of this node, and yield the file in chunks of at most 1 MiB. This needs no backup storage.
 
-        Raises `SnapshotNotTaken`, `Overloaded`.
+        Raises `SnapshotNotTaken` or `Overloaded`.
         """
         ...
 
     def verify(self, snapshot_id: str) -> AsyncGenerator[Verified, None]:
-        """Read a snapshot to its end, or to its first damage.
+        """Read a stored snapshot up to its end or its first damage, and yield progress reports.
 
-        Raises `UnknownSnapshot`, and `Overloaded` while others are read.
+        Raises `UnknownSnapshot`, or `Overloaded` while other snapshots are being read.
         """
         ...
 
@@ -286,21 +311,26 @@ class SnapshotSource(Protocol):
 # -- The history -------------------------------------------------------------------------------------------------------
 
 HistoryCursor = tuple[int, int]
-"""The place after which a search goes on. Only the storage knows its meaning."""
+"""An opaque pagination cursor for searching the history. Only the storage interprets it."""
 
 
 class HistorySource(Protocol):
-    """A node's access to the history in its storage. Each method raises `StorageAway` and `StorageRefused`."""
+    """Reads the history of cleanups from the backup storage.
+
+    Each method can raise `StorageAway` or `StorageRefused`.
+    """
 
     async def coverage(self, wanted: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
-        """A response without rows: both ends of the history, and the gaps in the wanted period."""
+        """Return a response without rows, which gives the history's start and end, and its gaps in the requested
+        period.
+        """
         ...
 
     async def search(
         self, wanted: history_pb2.ListHistoryRequest, after: HistoryCursor | None, rows_max: int, grant: Grant
     ) -> tuple[Iterable[tuple[HistoryCursor, history_pb2.HistoryRow]], HistoryCursor | None]:
-        """The matching rows that the grant covers, the latest first, and where to go on; None at the end.
+        """Return one page of the matching rows that `grant` may see, newest first, and the cursor for the next page.
 
-        An empty namespace matches all.
+        The cursor is None after the last page. An empty namespace in the request matches all namespaces.
         """
         ...

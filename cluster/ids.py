@@ -1,11 +1,11 @@
-"""The ids of leases, sessions and holds: 26 characters, which carry 130 bits."""
+"""The format of the ids of leases, sessions and holds: 26 base-32 characters, which encode 130 bits."""
 
 CHARACTERS = "0123456789abcdefghjkmnpqrstvwxyz"
-"""Crockford's base 32: no letters that are taken for digits when read aloud."""
+"""Crockford's base-32 alphabet, which omits the letters that are easily confused with digits."""
 ID_LENGTH = 26
 _TO_CHARACTERS = CHARACTERS.encode() * 8
 
 
 def id_of(unguessable: bytes) -> str:
-    """One character for each byte."""
+    """Convert unpredictable bytes to an id, with one base-32 character for each byte."""
     return unguessable.translate(_TO_CHARACTERS).decode()

@@ -1,9 +1,15 @@
-"""Notices for operators: which cleanups are held back and which command resumes them, and what runs short.
+"""Builds the notices and warnings that `status` and the console show to operators.
 
-Duty: one wording and one ranking for `status` and the console. The alerts in deploy/prometheus rank alike.
-Invariants: it reads at most a few resources of each namespace. Each command is complete and quoted for a
-shell, and the commands work in the order in which they are listed.
-Must not know: the wire, HTML, how the reader reaches the cluster.
+A notice explains which cleanups are held back, and gives the command that resumes them. A warning reports a problem,
+such as a full disk. Both front ends share the wording and the severities here, and the alerts in deploy/prometheus use
+the same severities.
+
+Invariants:
+
+- Only a few resources of each namespace are read.
+- Each suggested command is complete and quoted for a shell, and the commands work in the listed order.
+
+Must not know: the wire format, HTML, how the reader connects to the cluster.
 """
 
 import shlex
@@ -63,31 +69,42 @@ SCALED_IN = "others still renew, as after a scale-in, so only what the missing h
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
+"""How full the memory of keeps must be before `status` checks how far back it reaches."""
 KEEPS_REACH_MS_MIN = 2 * DAY_MS
-"""From that share of their budget on, `status` warns if a full memory of keeps would reach back less than this."""
+"""The shortest period that the memory of keeps should cover when it is full. Below this, `status` warns."""
 FREE_SHARE_MIN = 0.1
 PURGED_INODES_SHARE_MIN = 0.025
-"""Half of the inodes that a floor keeps free."""
-BACKLOG_MS_MAX, OVERDUE_MS_MAX = 5 * MINUTE_MS, HOUR_MS
-"""How long a thing may be due: if it only waits for its turn, and if something holds it back."""
+"""The share of free inodes below which a store whose trash is purged automatically counts as full.
+
+It is half of the share that purging keeps free.
+"""
+# The alerts in deploy/prometheus use the same values as the next four thresholds.
+BACKLOG_MS_MAX = 5 * MINUTE_MS
+"""How long a due cleanup may wait in the queue before it causes a warning."""
+OVERDUE_MS_MAX = HOUR_MS
+"""How long a due cleanup may be blocked before it causes a warning."""
 SILENT_MS_MAX = 5 * MINUTE_MS
+"""How long a suspected network failure may keep holders silent before its notice becomes critical."""
 CLOCK_SPEED_MIN = 0.9
-"""The alerts in deploy/prometheus have the same thresholds."""
+"""The speed of cluster time, relative to real time, below which `status` warns."""
 OVERDUE_ROWS_MAX = 250
 SILENCES_SHOWN_MAX = 5
+"""The most silent machines in one namespace that each get a notice. Others are shown once those have ended."""
 SESSIONS_NAMED_MAX = 200
-"""Of one namespace's silent machines, and of one machine's sessions. The others follow when those have ended."""
+"""The most silent sessions of one machine that a notice lists. Others are shown once those have ended."""
 
 
 class Severity(StrEnum):
-    """The most severe comes first."""
+    """How urgent a notice or warning is. The members are ordered from most to least severe."""
 
     CRITICAL = "critical"
-    """Somebody must act tonight: holders cannot renew, data is at risk, or a disk is about to fill."""
+    """An operator must act now, even at night: holders cannot renew, data is at risk, or a disk is about to fill."""
     WARNING = "warning"
-    """Somebody must act."""
+    """An operator must act, but it is not an emergency."""
     INFO = "info"
-    """It is intended, or ends by itself without harm. It stays out of the headline, `--strict` and the alerts."""
+    """The condition is intended, or ends harmlessly by itself. The status headline, `--strict` and the alerts ignore
+    it.
+    """
 
     @property
     def rank(self) -> int:
@@ -95,14 +112,17 @@ class Severity(StrEnum):
 
 
 class Critical(str):
-    """A warning whose severity is critical."""
+    """The text of a warning whose severity is critical. A plain `str` is an ordinary warning."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """The fields are those of `CleanupNotice` in cluster.proto."""
+    """A message that tells operators why cleanups are held back.
+
+    `CleanupNotice` in cluster.proto documents the fields.
+    """
 
     kind: str
     description: str
@@ -116,13 +136,13 @@ class Notice:
 
 
 class Overdue(NamedTuple):
-    """How late the oldest thing of a namespace is for one reason, as in `OverdueCleanup` of cluster.proto."""
+    """How late a namespace's oldest due cleanup is for one reason. It mirrors `OverdueCleanup` in cluster.proto."""
 
     namespace: str
     reason: Wait
     age_ms: int
     stuck_ms: int
-    """The same, without the waits that are intended or end by themselves. Only this can need an operator."""
+    """Like `age_ms`, but ignoring waits that are intended or end by themselves. This value decides the severity."""
 
     @property
     def severity(self) -> Severity:
@@ -133,27 +153,31 @@ class Overdue(NamedTuple):
 def overdue(
     machine: Queries, clock_ms: int, leader: NodeStatus | None, sees: Callable[[str], bool] = bool
 ) -> list[Overdue]:
-    """How long the oldest thing has been due and not deleted, by namespace and reason: warnings first, then by age.
+    """Return how long the oldest due cleanup has waited, for each namespace and reason. Warnings come first, then the
+    oldest.
 
-    Beyond `OVERDUE_ROWS_MAX`, each reason has one row without a namespace. Only the leader knows of missing handlers.
+    Rows beyond `OVERDUE_ROWS_MAX` are merged into one row for each reason, with an empty namespace. `leader` is the
+    leader's status, which alone shows missing handlers and workers. `sees` selects the namespaces that the reader may
+    see.
     """
     missing: dict[str, Wait] = {}
     if leader is not None:
         missing |= {handler: Wait.NO_WORKER for handler, _ in leader.absent_workers}
         missing |= {handler: Wait.HANDLER_DISABLED for handler, _ in leader.disabled_handlers}
         missing |= {handler: Wait.UNKNOWN_HANDLER for handler, _ in leader.unknown_handlers}
-    stuck_since_ms = machine.stuck_since_ms(missing, None if leader is None else leader.discarding_handlers)
+    discarding = None if leader is None else leader.discarding_handlers
+    stuck_since_ms = machine.stuck_since_ms(missing, discarding)
     rows = []
     for (name, reason), since_ms in machine.due_since_ms(missing).items():
         if sees(name):
             stuck_ms = clock_ms - stuck_since_ms.get((name, reason), clock_ms)
             rows.append(Overdue(name, reason, max(0, clock_ms - since_ms), max(0, stuck_ms)))
-    rows.sort(key=_worst_first)
+    rows.sort(key=_sort_key_worst_first)
     rest = {each.reason: each._replace(namespace="") for each in reversed(rows[OVERDUE_ROWS_MAX:])}
-    return [*rows[:OVERDUE_ROWS_MAX], *sorted(rest.values(), key=_worst_first)]
+    return [*rows[:OVERDUE_ROWS_MAX], *sorted(rest.values(), key=_sort_key_worst_first)]
 
 
-def _worst_first(row: Overdue) -> tuple[bool, int, Overdue]:
+def _sort_key_worst_first(row: Overdue) -> tuple[bool, int, Overdue]:
     return row.severity is Severity.INFO, -row.age_ms, row
 
 
@@ -167,35 +191,42 @@ def held_back(
     discarding: Collection[str] = (),
     may_name: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[Notice]:
-    """Everything that holds cleanups back, apart from the holds that people place on single resources.
+    """Yield a notice for everything that holds cleanups back, except the holds that users place on single resources.
 
-    A disabled handler comes with the reason, and with the command that lets its cleanups go on, if there is one.
-    `discarding`: the handlers that give up absent hosts.
-    `may_name`: whether the reader may learn the names of resources in this namespace.
+    Each of `disabled_handlers` is (handler, reason, the command that resumes its cleanups or ""). `discarding` names
+    the handlers that discard the cleanups of absent hosts. `may_name` returns whether the reader may see the names of
+    the resources in a namespace.
     """
-    yield from _pauses(machine, clock_ms)
-    yield from _doubts(machine, may_name)
-    yield from _silences(machine, clock_ms)
-    yield from _locks(machine, clock_ms, may_name)
-    yield from _brakes(machine, clock_ms)
-    yield from _breakers(machine, clock_ms)
+    yield from _pause_notices(machine, clock_ms)
+    yield from _in_doubt_notices(machine, may_name)
+    yield from _silent_holder_notices(machine, clock_ms)
+    yield from _locked_orphan_notices(machine, clock_ms, may_name)
+    yield from _brake_notices(machine, clock_ms)
+    yield from _open_breaker_notices(machine, clock_ms)
     for handler, number in unknown_handlers.items():
         text = f"the leader has no handler {handler}, needed by {counted(number, 'cleanup')}"
-        yield Notice(Wait.UNKNOWN_HANDLER, f"{text}; configure it on every node", _list_of(handler), handler=handler)
+        yield Notice(
+            Wait.UNKNOWN_HANDLER,
+            f"{text}; configure it on every node",
+            _list_cleanups_command(handler),
+            handler=handler,
+        )
     for handler, reason, advice in disabled_handlers:
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
-        yield Notice(
-            Wait.HANDLER_DISABLED, text, _list_of(handler), advice and f"garbagetruck {advice}", handler=handler
-        )
+        go_on = f"garbagetruck {advice}" if advice else ""
+        yield Notice(Wait.HANDLER_DISABLED, text, _list_cleanups_command(handler), go_on, handler=handler)
     if machine.reused_roots():
         yield Notice(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; the rest waits for an operator", f"{LIST} -A")
     for handler, number in absent_workers:
-        yield _no_worker(handler, number, discards=handler in discarding)
-    yield from _unfinished(machine)
+        yield _no_worker_notice(handler, number, discards=handler in discarding)
+    yield from _unfinished_cleanup_notices(machine)
 
 
 def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
-    """The namespaces in which most of the latest cleanups found nothing to delete. Only these name a resource."""
+    """Yield a notice for each namespace in which most recent cleanups found nothing to delete.
+
+    With `with_names`, the notice names one resource as an example.
+    """
     for name in (each.name for each in machine.namespaces()):
         cleaned = machine.cleaned(name)
         if not cleaned.mostly_finds_nothing:
@@ -211,7 +242,10 @@ def finds_nothing(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
 
 
 def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
-    """Warn if keeps are not remembered, or not for long, with the command to run. A budget of 0 is a choice."""
+    """Yield (warning, command to run) if the cluster does not remember keeps, or does not remember them long enough.
+
+    A budget that was explicitly set to 0 is the operator's choice, and causes no warning.
+    """
     facts = machine.keeps()
     if not facts.budget_is_set and machine.level_to_adopt is None:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
@@ -233,11 +267,14 @@ def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
         risk = f"it should cover {format_remaining(KEEPS_REACH_MS_MIN)}, or a retried job can get a kept thing deleted"
         advice = f"{SET_KEEPS} {2 * mib_max}"
         text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`"
-        yield Critical(text) if facts.forgotten else text, advice
+        warning = Critical(text) if facts.forgotten else text
+        yield warning, advice
 
 
 def reused_root_warning(progress_file: str) -> str:
-    """Tell the operator that the cluster was founded again on an old root, and what the choices are."""
+    """Return the warning that this cluster was created on a root folder of an earlier cluster, with the ways to
+    proceed.
+    """
     return (
         f"this cluster was founded on the root {PurePosixPath(progress_file).parent}, which an earlier cluster with the"
         " same id has cleaned. The old keeps are lost, so only new temporary things are deleted, and all other cleanups"
@@ -246,12 +283,12 @@ def reused_root_warning(progress_file: str) -> str:
     )
 
 
-def alarms(heard: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
-    """Why holders cannot renew, or cannot protect what they begin to use."""
+def alarms(statuses: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
+    """Yield a critical warning for each problem that keeps holders from renewing their leases or taking new ones."""
     if not leader_id:
         yield Critical("no leader is known")
     stop = "new leases and sessions are refused until"
-    for each in heard:
+    for each in statuses:
         if each.storage_low:
             yield Critical(f"the disk of {each.node_id} is almost full: {stop} there is space")
         if each.memory_low:
@@ -265,22 +302,29 @@ def alarms(heard: Collection[NodeStatus], leader_id: str) -> Iterator[Critical]:
             )
 
 
-def difference(noted: DigestNote | None, heard: Mapping[str, NodeStatus]) -> dict[str, str]:
-    """Warn of digests that differ (I3). Each warning maps to the command that it advises, if any.
+def difference(noted: DigestNote | None, statuses: Mapping[str, NodeStatus]) -> dict[str, str]:
+    """Return warnings about nodes whose state digests differ (I3), each mapped to its suggested command or "".
 
-    A difference that is not in the log yet counts too: the node that saw it starts no cleanup, although none is paused.
+    A mismatch that is not in the log yet also counts: the node that detected it starts no cleanup, although cleanups
+    are not paused.
     """
     if noted is None:
         waits = "saw that digests differ, and starts no cleanup until that is settled"
-        return {Critical(f"{status.node_id} {waits}"): "" for status in heard.values() if status.cleanups_held}
-    told = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
+        return {Critical(f"{status.node_id} {waits}"): "" for status in statuses.values() if status.cleanups_held}
+    digests = ", ".join(f"{node_id} has {digest:016x}" for node_id, digest in sorted(digests_of(noted).items()))
     advice = "cleanup resume --all-namespaces"
-    return {Critical(f"digests differ at entry {noted.index}: {told}; cleanups stay paused until `{advice}`"): advice}
+    return {
+        Critical(f"digests differ at entry {noted.index}: {digests}; cleanups stay paused until `{advice}`"): advice
+    }
 
 
-def space_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
-    """Warn of unsafe or full stores, and of failing purges. It is normal that a floor keeps one from filling up."""
-    reports = [(status.node_id, space) for status in heard for space in status.spaces]
+def space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+    """Yield warnings about stores that are unsafe or nearly full, and about trash purges that fail.
+
+    A store's *floor* is the free space below which its trash is purged early. While that purging works, the trash
+    counts as free space.
+    """
+    reports = [(status.node_id, space) for status in statuses for space in status.spaces]
     yield from dict.fromkeys(f"{node_id}: {space.warning}" for node_id, space in reports if space.warning)
     for title, space in merged(reports):
         free = space.free_bytes
@@ -311,8 +355,9 @@ def _lacks_inodes(space: Space) -> bool:
     return space.free_inodes < space.total_inodes * (PURGED_INODES_SHARE_MIN if is_purged else FREE_SHARE_MIN)
 
 
-def clock_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
-    for each in heard:
+def clock_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+    """Yield a warning if cluster time runs noticeably slower than real time."""
+    for each in statuses:
         if each.clock_speed < CLOCK_SPEED_MIN:
             yield (
                 f"cluster time runs at {each.clock_speed:.0%} of real time, so leases expire late and cleanups start late;"
@@ -320,7 +365,7 @@ def clock_warnings(heard: Iterable[NodeStatus]) -> Iterator[str]:
             )
 
 
-def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if machine.cleanups_paused:
         reason = sentences.read_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
@@ -333,45 +378,58 @@ def _pauses(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 
 def _waits_after_restore(machine: Queries, clock_ms: int) -> Iterator[Notice]:
-    """The waits for leases that a restore may have lost. They end by themselves, so they are information."""
+    """Yield notices about cleanups that wait after a restore, because leases may have been lost.
 
-    def notice(left_ms: int, text: str, look: str, go_on: str = "", namespace: str = "") -> Notice:
+    These waits end by themselves, so the notices are informational.
+    """
+
+    def make_notice(left_ms: int, text: str, look: str, go_on: str = "", namespace: str = "") -> Notice:
         ends_ms = 0 if machine.cleanups_paused else machine.clock_ms + left_ms
-        text += _ends(ends_ms, clock_ms) or f", for up to {format_remaining(left_ms)} after cleanups are resumed"
+        if ends_ms:
+            text += _format_end_time(ends_ms, clock_ms)
+        else:
+            text += f", for up to {format_remaining(left_ms)} after cleanups are resumed"
         if go_on:
             text += f"; {END_WAIT_RISK}"
         return Notice(Wait.RESTORED, text, look, go_on, namespace, ends_ms=ends_ms, severity=Severity.INFO)
 
-    but = ", except those of new temporary things," if machine.was_restored_recently else ""
+    exception = ", except those of new temporary things," if machine.was_restored_recently else ""
     waits_ms = {each.name: machine.wait_left_ms(each.name) or 0 for each in machine.namespaces()}
     for_all_ms = machine.quarantine_left_ms
-    if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):  # an operator has ended one
-        for_all_ms = None
-    if for_all_ms:  # 0 if there were only timers, for which each namespace has its own wait
-        text = f"the cluster was restored, so cleanups{but} wait for holders that the backup does not know"
-        yield notice(for_all_ms, text, f"{LIST} -A")
+    if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):
+        for_all_ms = None  # an operator has ended the wait of one namespace, so no wait applies to all
+    if for_all_ms:  # the shared wait is 0 if there were only timers, as each namespace waits separately for those
+        text = f"the cluster was restored, so cleanups{exception} wait for holders that the backup does not know"
+        yield make_notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.in_doubt()
     for name, left_ms in waits_ms.items():
         if left_ms > (for_all_ms or 0):
-            text = f"cleanups in namespace {name}{but} wait for tickets and timers that the restore may have lost"
-            go_on = "" if name in in_doubt else _end_wait(f"-n {name}")
-            yield notice(left_ms, text, f"garbagetruck cleanup preview -n {name}", go_on, name)
+            text = f"cleanups in namespace {name}{exception} wait for tickets and timers that the restore may have lost"
+            go_on = "" if name in in_doubt else _end_wait_command(f"-n {name}")
+            yield make_notice(left_ms, text, f"garbagetruck cleanup preview -n {name}", go_on, name)
 
 
-def _doubts(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
-    """The things in doubt of each namespace. A reader who sees all namespaces first gets commands for all at once."""
+def _in_doubt_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+    """Yield a notice for each namespace with resources "in doubt", whose keep a restore may have lost.
+
+    A reader who can see all namespaces first gets one notice with commands that cover them all.
+    """
     counts = {name: number for name, number in machine.in_doubt().items() if number}
     if len(counts) > 1 and may_name(""):
         text = f"{len(counts)} namespaces have {counted(sum(counts.values()), 'thing')} in doubt"
         is_wait_over = all(machine.wait_left_ms(each.name) is None for each in machine.namespaces())
-        yield _in_doubt("", text, is_wait_over=is_wait_over)
+        yield _in_doubt_notice("", text, is_wait_over=is_wait_over)
     for name, number in counts.items():
         text = f"namespace {name} has {counted(number, 'thing')} in doubt"
-        yield _in_doubt(name, text, is_wait_over=machine.wait_left_ms(name) is None)
+        yield _in_doubt_notice(name, text, is_wait_over=machine.wait_left_ms(name) is None)
 
 
-def _in_doubt(name: str, text: str, *, is_wait_over: bool) -> Notice:
-    """An empty `name` means all namespaces. Until the wait is over, ending it would also give up lost tickets."""
+def _in_doubt_notice(name: str, text: str, *, is_wait_over: bool) -> Notice:
+    """Build the notice about resources whose keep a restore may have lost. An empty `name` means all namespaces.
+
+    The `--end-wait` command is suggested only once the timed wait is over. Earlier, it would also delete the files of
+    lost tickets.
+    """
     scope = f"-n {name}" if name else "-A"
     text += (
         ", because the restore may have lost keeps; keep them all, or find the ones that you need with scan"
@@ -380,19 +438,22 @@ def _in_doubt(name: str, text: str, *, is_wait_over: bool) -> Notice:
     go_on = ""
     if is_wait_over:
         text += f"; {END_WAIT_RISK}"
-        go_on = _end_wait(scope)
+        go_on = _end_wait_command(scope)
     look = f"garbagetruck resource list {scope} --state in_doubt"
-    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=_keep_all(name))
+    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=_keep_all_command(name))
 
 
-def _end_wait(scope: str) -> str:
+def _end_wait_command(scope: str) -> str:
     return f"{RESUME} {scope} --end-wait --reason 'not needed'"
 
 
-def _keep_all(name: str) -> str:
-    """The pipe that keeps everything in doubt. An empty `name` means all namespaces."""
+def _keep_all_command(name: str) -> str:
+    """Return a shell pipeline that keeps all resources in doubt after a restore.
+
+    An empty `name` means all namespaces.
+    """
     if not name:
-        return f"garbagetruck namespace list -o name | while read -r ns; do {_keep_all('$ns')}; done"
+        return f"garbagetruck namespace list -o name | while read -r ns; do {_keep_all_command('$ns')}; done"
     return (
         f"garbagetruck resource list -n {name} --state in_doubt -o name"
         f" | xargs -rd '\\n' garbagetruck {LEASE_TO_KEEP} -n {name} --"
@@ -400,34 +461,41 @@ def _keep_all(name: str) -> str:
     )
 
 
-def _silences(machine: Queries, clock_ms: int) -> Iterator[Notice]:
-    """Tell of silent holders. Only a cut needs an operator, and its brake engages only after the silence wait."""
-    silences = _by_namespace(machine.silences())
-    idle = _by_namespace(machine.silent_idle_holders())
+def _silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+    """Yield notices about silent holders, which have stopped renewing but are not known to have exited.
+
+    Only a suspected network failure needs an operator. It is reported here, because the brake for it engages only when
+    the silent holders' leases expire.
+    """
+    silences = _group_by_namespace(machine.silences())
+    idle = _group_by_namespace(machine.silent_idle_holders())
     together = machine.silent_together()
     for name in sorted({*silences, *idle}):
         look = f"garbagetruck session list -n {name}"
         machines = by_machine(silences[name])
         if name in together or FLEET in together:
-            at_once = together.get(name) or f"in all namespaces {together[FLEET]}"
-            yield _many_silent(machine, silences[name], idle[name], clock_ms, cut=str(at_once))
+            simultaneous = together.get(name) or f"in all namespaces {together[FLEET]}"
+            yield _summarise_silent_holders(machine, silences[name], idle[name], clock_ms, cut=str(simultaneous))
         elif len(machines) > SILENCES_SHOWN_MAX:
-            yield _many_silent(machine, silences[name], [], clock_ms)
+            yield _summarise_silent_holders(machine, silences[name], [], clock_ms)
         for sessions in machines[:SILENCES_SHOWN_MAX]:
-            yield _silent_machine(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
+            yield _silent_machine_notice(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
 
 
-def _by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
+def _group_by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
     found = defaultdict(list)
     for each in silent:
         found[each.namespace].append(each)
     return found
 
 
-def _many_silent(
+def _summarise_silent_holders(
     machine: Queries, sessions: list[Silence], idle: list[IdleLoss], clock_ms: int, *, cut: str = ""
 ) -> Notice:
-    """Sum up a namespace's silent holders. `cut`: how many went silent at once, if that suggests a network cut."""
+    """Build one notice that summarises the silent holders of a namespace.
+
+    If a network failure is suspected, `cut` is the text for how many holders went silent at the same time.
+    """
     silent: list[Silence | IdleLoss] = [*sessions, *idle]
     name = silent[0].namespace
     holders = {each.holder for each in silent}
@@ -442,45 +510,54 @@ def _many_silent(
         text += f"; the first loses its leases in {format_remaining(max(0, ends_ms - clock_ms))}"
     else:
         ends_ms = max(map(machine.awaited_until_ms, idle))
-        text += f"; one of them is {min(holders)}, and none had a lease{_ends(ends_ms, clock_ms)}"
+        text += f"; one of them is {min(holders)}, and none had a lease{_format_end_time(ends_ms, clock_ms)}"
     look = f"garbagetruck session list -n {name}"
     return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=severity)
 
 
-def _silent_machine(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
+def _silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
+    """Build the notice for the silent sessions of one machine, with the command that closes them."""
     name = sessions[0].namespace
     holders = sorted({each.holder for each in sessions})
     ends_ms = min(each.until_ms for each in sessions)
     later = ", or later while its stream stays open" if any(each.has_stream for each in sessions) else ""
+    verb = "has" if len(holders) == 1 else "have"
     text = (
-        f"{', '.join(holders)} in namespace {name} {'have' if holders[1:] else 'has'} been silent for"
+        f"{', '.join(holders)} in namespace {name} {verb} been silent for"
         f" {format_remaining(clock_ms - sessions[-1].heard_ms)} in {counted(len(sessions), 'session')}; the leases"
-        f" stay, because a program may be stopped or cut off{_ends(ends_ms, clock_ms)}{later};"
+        f" stay, because a program may be stopped or cut off{_format_end_time(ends_ms, clock_ms)}{later};"
         f" {CLOSE_IF_SILENT_RISK}"
     )
-    look += "" if holders[1:] else f" --holder={shlex.quote(holders[0])}"
+    if len(holders) == 1:
+        look += f" --holder={shlex.quote(holders[0])}"
     go_on = f"garbagetruck {CLOSE_IF_SILENT} -n {name} {' '.join(each.session_id for each in sessions)}"
     return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
-def _locks(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+def _locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+    """Yield a notice for each namespace with orphans whose files are still locked long after their last lease ended."""
     for name, group in groupby(sorted(machine.locked(), key=attrgetter("namespace")), attrgetter("namespace")):
         oldest, *others = group
         is_named = may_name(name)
+        subject = oldest.name if is_named else "a thing"
+        more = f", and so are {len(others)} more" if others else ""
         text = (
-            f"{oldest.name if is_named else 'a thing'} in namespace {name} is still locked,"
-            f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease"
-            f"{f', and so are {len(others)} more' if others else ''}; a program still has its block open, or a child"
-            f" process of it still runs; end that process; cleaning the thing now deletes it, {IN_USE_RISK}"
+            f"{subject} in namespace {name} is still locked,"
+            f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease{more};"
+            " a program still has its block open, or a child process of it still runs; end that process;"
+            f" cleaning the thing now deletes it, {IN_USE_RISK}"
         )
-        go_on = f"garbagetruck cleanup now -n {name} --reason 'not in use' {shlex.quote(oldest.name)}"
-        yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on * is_named, name)
+        go_on = ""
+        if is_named:
+            go_on = f"garbagetruck cleanup now -n {name} --reason 'not in use' {shlex.quote(oldest.name)}"
+        yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on, name)
 
 
-def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+    """Yield a notice for each brake that is engaged, or that was released but still delays cleanups."""
     cut_off = machine.cut_off_holders()
 
-    def severity(scope: str) -> Severity:
+    def brake_severity(scope: str) -> Severity:
         if not machine.brake_needs_operator(scope):
             return Severity.INFO
         is_long_cut = scope in cut_off and clock_ms - machine.missing_since_ms(scope) >= SILENT_MS_MAX
@@ -488,34 +565,34 @@ def _brakes(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
     fleet = machine.fleet_brake
     if fleet is not None and fleet.engaged:
-        yield _fleet_brake(machine, fleet, clock_ms, severity(FLEET))
+        yield _fleet_brake_notice(machine, fleet, clock_ms, brake_severity(FLEET))
     elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
         ends_ms = fleet.cleanups_not_before_ms
-        text = f"the brake of the whole fleet {BRAKE_RELEASED}{_ends(ends_ms, clock_ms)}"
+        text = f"the brake of the whole fleet {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
         yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", ends_ms=ends_ms, severity=Severity.INFO)
     for each in machine.namespaces():
         if each.brake_engaged:
-            yield _namespace_brake(machine, each, clock_ms, severity(each.name))
+            yield _namespace_brake_notice(machine, each, clock_ms, brake_severity(each.name))
         elif each.cleanups_not_before_ms > clock_ms:
             ends_ms = each.cleanups_not_before_ms
-            text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{_ends(ends_ms, clock_ms)}"
+            text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
             look = f"{LIST} -n {each.name}"
             yield Notice(Wait.BRAKE, text, look, namespace=each.name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
-def _fleet_brake(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
+def _fleet_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
     ends_ms = machine.fleet_brake_ends_ms
     text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.missing_holders().clause}"
     if scaled_in := machine.scaled_in(FLEET):
         text += f"; in {counted(len(scaled_in), 'namespace')}, {SCALED_IN}"
     elif ends_ms:
         text += "; cleanups after expired leases are paused, for up to each namespace's limit"
-    text += f"; {RELEASE_BRAKE_RISK}{_ends(ends_ms, clock_ms)}"
+    text += f"; {RELEASE_BRAKE_RISK}{_format_end_time(ends_ms, clock_ms)}"
     go_on = f"{RESUME} -A {RELEASE_BRAKE}"
     return Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=severity)
 
 
-def _namespace_brake(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
+def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
     name = namespace.name
     ends_ms = machine.brake_ends_ms(namespace)
     reason = sentences.read_brake_reason(namespace.brake_reason)
@@ -524,12 +601,12 @@ def _namespace_brake(machine: Queries, namespace: Namespace, clock_ms: int, seve
         text += f"; {SCALED_IN}"
     elif ends_ms:
         text += f"; cleanups after expired leases are paused for up to {format_remaining(namespace.brake_wait_ms_max)}"
-    text += f"; {RELEASE_BRAKE_RISK}{_ends(ends_ms, clock_ms)}"
+    text += f"; {RELEASE_BRAKE_RISK}{_format_end_time(ends_ms, clock_ms)}"
     go_on = f"{RESUME} -n {name} {RELEASE_BRAKE}"
     return Notice(Wait.BRAKE, text, f"{LIST} -n {name}", go_on, name, ends_ms=ends_ms, severity=severity)
 
 
-def _no_worker(handler: str, number: int, *, discards: bool) -> Notice:
+def _no_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
     text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
     if discards:
         text += ", and a host that stays away is given up after the handler's absent_max"
@@ -537,19 +614,20 @@ def _no_worker(handler: str, number: int, *, discards: bool) -> Notice:
     return Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler, severity=severity)
 
 
-def _breakers(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for each in machine.breakers():
         text = f"the breaker of handler {each.handler} is open: {each.reason}; it closes when a trial cleanup succeeds"
         if each.trial_ms > clock_ms:
             text += f", and the next one is in {format_remaining(each.trial_ms - clock_ms)}"
         go_on = f"garbagetruck cleanup close-breaker {shlex.quote(each.handler)}"
-        yield Notice(Wait.BREAKER, text, _list_of(each.handler), go_on, handler=each.handler)
+        yield Notice(Wait.BREAKER, text, _list_cleanups_command(each.handler), go_on, handler=each.handler)
 
 
-def _unfinished(machine: Queries) -> Iterator[Notice]:
+def _unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
+    """Yield notices about single cleanups that cannot finish, such as dead letters and postponed cleanups."""
     for name in (each.name for each in machine.namespaces()):
         usage = machine.usage(name)
-        yield from _refused(machine, name, usage)
+        yield from _refused_holder_notices(machine, name, usage)
         if number := usage.contains_kept:
             text = (
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
@@ -557,7 +635,7 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
             )
             yield Notice(Wait.CONTAINS_KEPT, text, f"garbagetruck cleanup preview -n {name}", namespace=name)
         if usage.dead_letters:
-            yield _dead_letters(machine, name, usage.dead_letters)
+            yield _dead_letter_notice(machine, name, usage.dead_letters)
     summary = machine.summary()
     if summary.postponed:
         text = f'handlers say "not yet" to {counted(summary.postponed, "cleanup")}'
@@ -567,8 +645,10 @@ def _unfinished(machine: Queries) -> Iterator[Notice]:
         yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", look, severity=Severity.INFO)
 
 
-def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
-    def command(verb: str, hold_id: str) -> str:
+def _refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
+    """Yield notices about resources that the cluster put on hold because access control refused a holder or a keep."""
+
+    def resource_command(verb: str, hold_id: str) -> str:
         return f"garbagetruck resource {verb} -n {name} --hold {hold_id}"
 
     if number := usage.refused_leases:
@@ -579,8 +659,8 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
         if machine.was_restored_recently:
             text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
         text += f"; {UNHOLD_RISK}"
-        look = command("list", REFUSED_HOLD)
-        go_on = command("unhold", REFUSED_HOLD)
+        look = resource_command("list", REFUSED_HOLD)
+        go_on = resource_command("unhold", REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
     if number := usage.refused_keeps:
         text = (
@@ -588,15 +668,16 @@ def _refused(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Not
             f"was refused; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing "
             "--keep-resource -- true`, which removes the hold"
         )
-        look = command("list", KEEP_REFUSED_HOLD)
+        look = resource_command("list", KEEP_REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name, severity=Severity.CRITICAL)
 
 
-def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
+def _dead_letter_notice(machine: Queries, name: str, number: int) -> Notice:
     advice = "fix the errors, then retry"
     flag = "--all"
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
-    if any(sentences.read_target_moved(each.last_error) for each in oldest):  # a plain retry would fail again
+    if any(sentences.read_target_moved(each.last_error) for each in oldest):
+        # A retry without --retarget would fail again.
         advice = "a target has moved; check that its data moved too, then retry"
         flag = "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
@@ -604,9 +685,10 @@ def _dead_letters(machine: Queries, name: str, number: int) -> Notice:
     return Notice(Wait.DEAD_LETTER, text, f"{LIST} -n {name} --state dead_letter", go_on, name)
 
 
-def _list_of(handler: str) -> str:
+def _list_cleanups_command(handler: str) -> str:
     return f"{LIST} -A --handler {shlex.quote(handler)}"
 
 
-def _ends(ends_ms: int, clock_ms: int) -> str:
+def _format_end_time(ends_ms: int, clock_ms: int) -> str:
+    """Return a clause that says when the wait ends by itself, or "" if `ends_ms` is 0."""
     return f"; this ends by itself in {format_remaining(max(0, ends_ms - clock_ms))}" if ends_ms else ""

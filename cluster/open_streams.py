@@ -1,7 +1,7 @@
-"""What one node knows about the streams of sessions: which are open, and which it has seen end.
+"""Tracks which sessions have an open gRPC stream on this node, and which streams have recently ended.
 
-The replicated state cannot tell whether a stream is open, because an idle stream writes nothing. So whoever closes a
-silent session asks every node. Nothing here survives a restart.
+The replicated state does not show whether a stream is open, because an idle stream writes nothing to the log. The node
+that closes a silent session therefore queries every node first. Nothing here survives a restart.
 """
 
 from collections import Counter, deque
@@ -13,25 +13,28 @@ from typing import Protocol
 from garbagetruck.base.units import MINUTE_MS, NS_PER_MS
 
 ENDED_STREAMS_MAX = 10_000
-"""Beyond this, the oldest ended stream is forgotten."""
+"""The most ended streams that a node remembers. Beyond this number, the oldest is dropped."""
 RECONNECT_MS = 10 * MINUTE_MS
-"""How long after a node's start its former clients may lack a stream, as they do during a native call."""
+"""How long after a node's restart its clients may take to reopen their streams.
+
+A client cannot reconnect while it is blocked in a native call.
+"""
 
 
 class Sighting(Enum):
-    """One node's answer about a session's stream. The values are sent to peers."""
+    """The state of a session's stream as one node reports it. The values are sent to peers."""
 
     OPEN = "open"
     """The session has an open stream at this node."""
     ENDED = "ended"
-    """Its latest stream was at this node, until the client closed it or stopped answering pings."""
+    """The session's latest stream was on this node, and the client closed it or stopped answering pings."""
     RESTARTED = "restarted"
-    """The node does not know the stream, but its recent restart may have broken it."""
+    """This node has no record of the stream, but it restarted recently, which may have broken the stream."""
     NONE = "none"
 
 
 class OpenStreams:
-    """The streams of this node. Use it on the node's main loop."""
+    """Tracks the open and recently ended session streams of this node. Use it on the node's main loop."""
 
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self._monotonic_ns = monotonic_ns
@@ -41,7 +44,7 @@ class OpenStreams:
 
     @contextmanager
     def serving(self, session_id: str) -> Iterator[None]:
-        """Count one stream of this session as open during the block."""
+        """Count one stream of this session as open for the duration of the `with` block."""
         self._open_by_session[session_id] += 1
         try:
             yield
@@ -51,10 +54,11 @@ class OpenStreams:
                 del self._open_by_session[session_id]
 
     def note_end(self, stream_id: str) -> None:
-        """Record that the client's side has ended this stream."""
+        """Record that this stream was ended from the client's side."""
         self._ended_ids.append(stream_id)
 
     def sighting(self, session_id: str, latest_stream_id: str) -> Sighting:
+        """Return the state of the session's stream on this node."""
         if session_id in self._open_by_session:
             return Sighting.OPEN
         if latest_stream_id in self._ended_ids:
@@ -64,10 +68,13 @@ class OpenStreams:
 
 
 class MemberStreams(Protocol):
-    """The streams of this node and of its peers."""
+    """Provides the state of session streams on this node and on its peers."""
 
     own_streams: OpenStreams
 
     async def ask_stream(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
-        """Ask any member of feature level 12. Raises `PeerUnreachable`. The caller sets the deadline."""
+        """Query a member for the state of a session's stream. The member must support feature level 12.
+
+        The caller must set a timeout. Raises `PeerUnreachable`.
+        """
         ...

@@ -1,4 +1,4 @@
-"""A secret in the settings, which is shown nowhere until it is revealed on purpose."""
+"""Wraps passwords and other secrets in the settings, so that they are never printed by accident."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -11,11 +11,11 @@ HIDDEN = "********"
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """Text that is shown nowhere: neither by `config show` nor in a log line nor in a traceback."""
+    """A secret string that is masked in `config show`, in log lines and in tracebacks."""
 
     value: str
     file: Path | None = None
-    """The file that it was read from, if any."""
+    """The file from which the secret was read, if any."""
 
     @override
     def __repr__(self) -> str:
@@ -27,7 +27,7 @@ class Secret:
 
 
 def reveal(value: object) -> object:
-    """Copy a value of the configuration, with each secret in the clear, at any depth."""
+    """Return a copy of a configuration value in which each `Secret`, at any depth, is replaced by its plain text."""
     match value:
         case Secret():
             return value.value
@@ -40,7 +40,7 @@ def reveal(value: object) -> object:
 
 
 def secrets_in(value: object) -> Iterator[Secret]:
-    """Yield the secrets in a value of the configuration, at any depth."""
+    """Yield each `Secret` in a configuration value, at any depth."""
     match value:
         case Secret():
             yield value

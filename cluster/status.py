@@ -1,6 +1,6 @@
-"""The status of one node: the record that the API, the metrics, the console and the peers all use.
+"""The status of one node, which the API, the metrics, the console and the peers all use.
 
-`node/compose.py` fills it. A field reaches the peers if `StatusResponse` gives it a position on the wire.
+`node/compose.py` fills in the status. A field is sent to peers only if `StatusResponse` includes it.
 """
 
 from collections.abc import Mapping
@@ -12,45 +12,45 @@ from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.model import StoreRecord
 
 REACH = "reach"
-"""Of the `failures`, this one is a link's, and either end may be to blame."""
+"""The action in `NodeStatus.failures` that means "could not reach a peer". Either end of the link may be at fault."""
 
 
 class NodeRole(Enum):
-    """What a node is to Raft."""
+    """A node's role in Raft."""
 
     LEADER = "leader"
-    """It leads, and has applied an entry of its own term."""
+    """The node is the leader, and has applied an entry of its own term."""
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
-    """It is a candidate, or was elected and has not entered its epoch yet."""
+    """The node is a candidate, or has won the election but not yet applied an entry of its own term."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchiveFacts:
-    """The archive's progress, as this node knows it."""
+    """This node's view of how far the log has been copied to the archive in the backup storage."""
 
     archived_index: int = 0
     lag_s: float = 0.0
-    """How long the first entry that is not archived has been applied here; 0 without one."""
+    """The time since this node applied the oldest entry that is not archived yet, or 0 if all are archived."""
     failing: bool = False
-    """Whether the storage cannot be used at present."""
+    """True if the backup storage is currently unusable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryFacts:
-    """The history of cleanups, as this node knows it."""
+    """This node's view of how far the history of cleanups has been written to the backup storage."""
 
     lag_s: float = 0.0
-    """How long the first entry that the history does not cover has been applied here; 0 without one."""
+    """The time since this node applied the oldest entry that is not in the history yet, or 0 if there is none."""
     backlog_bytes: int = 0
     gaps: int = 0
     last_gap_end_ms: int = 0
-    """Since 1970; 0 without a gap."""
+    """The Unix time at which the history's latest gap ended, or 0 if it has no gap."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandlerFacts:
-    """One of the leader's handlers. The fields are those of `Handler` in cleanup.proto."""
+    """The status of one handler on the leader. `Handler` in cleanup.proto documents the fields."""
 
     name: str
     kind: str
@@ -62,14 +62,14 @@ class HandlerFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartFacts:
-    """What a node would find at its next start."""
+    """The result of a node's check of whether it could restart with the files that it has now."""
 
     problem: str = ""
-    """Why it could not start, rejoin or serve clients, with the remedy. Empty if it knows no reason."""
+    """Why the node could not restart, rejoin or serve clients, and how to fix that. Empty if no problem was found."""
     chains: tuple[bytes, ...] = ()
-    """The certificates that it would show to its peers, in PEM form."""
+    """The certificate chains that the node would present to its peers after a restart, in PEM form."""
     authorities: bytes = b""
-    """The CAs that it would trust for its peers, in PEM form."""
+    """The CAs that the node would trust for its peers after a restart, in PEM form."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,80 +84,94 @@ class NodeStatus:
     """The highest index that the node knows to be committed."""
     version: str
     digest: int
-    """The 64-bit digest of the state at `applied_index`. It is 0 in metrics and probes, which skip its cost."""
+    """The 64-bit hash of the state at `applied_index`. It is 0 for metrics and probes, which avoid computing it."""
     clock_ms: int
-    """Cluster time: the running clock on the leader, the machine's elsewhere."""
+    """The cluster time: the running clock on the leader, and the state machine's clock on other nodes."""
     storage_low: bool = False
-    """The journal's disk has less free space than it should."""
+    """True if the disk that holds the Raft log is low on free space."""
     membership_waits: str = ""
-    """On the leader: why a membership change is stalled, as a sentence."""
+    """A sentence that explains why a membership change is stalled. Only the leader sets it."""
     archive_waits: str = ""
-    """On the leader: why archiving is stalled, as a sentence."""
+    """A sentence that explains why archiving the log is stalled. Only the leader sets it."""
     cleanups_held: bool = False
-    """The node saw digests differ, and starts no cleanup, whatever the replicated state says."""
+    """True if the node detected a mismatch of state digests, and so starts no cleanup even if none is paused."""
     leader_id: str | None = None
-    """The leader, which may be the node itself. Empty if it knows none; None if it did not report one."""
+    """The id of the leader, which may be this node. Empty if no leader is known; None if the node did not report it."""
     voters_apart: tuple[str, ...] = ()
-    """On the leader: the voters that it has no Raft connection with."""
+    """The voters to which the leader has no Raft connection. Only the leader sets it."""
     unknown_handlers: tuple[tuple[str, int], ...] = ()
-    """On the leader: (handler, waiting cleanups) for each handler that it lacks, sorted by name."""
+    """(handler, number of waiting cleanups) for each handler that the leader lacks, sorted. Only the leader sets it."""
     disabled_handlers: tuple[tuple[str, str], ...] = ()
     """(handler, reason) for each handler that is disabled on the node, sorted by name."""
     memory_low: bool = False
-    """The node's memory alarm is on."""
+    """True if the node is almost out of memory, so that its memory alarm is on."""
     access: AccessFacts | None = None
-    """None on a node without grants and certificates."""
+    """The status of the node's grants and certificates, or None if it has neither."""
     absent_workers: tuple[tuple[str, int], ...] = ()
-    """On the leader: (handler, waiting cleanups that have no worker) for each handler with any, sorted by name."""
+    """(handler, number of cleanups) for each handler whose cleanups wait for a worker, sorted.
+
+    Only the leader sets it.
+    """
     handlers_problem: str = ""
-    """Why the node has not taken the latest change of its handlers, as a sentence."""
+    """A sentence that explains why the node could not reload the latest configuration of its handlers."""
     handlers_digest: str = ""
-    """Equal on nodes whose handlers have the same names and lead to the same places."""
+    """A hash of the handlers' configuration. It is equal on nodes whose handlers have the same names and stores."""
     memory_bytes: int = 0
     """The resident memory of the process."""
     memory_limit_bytes: int = 0
     disk_free_bytes: int = 0
-    """On the journal's disk. Like the two above, it is 0 if the node did not report it."""
+    """The free space on the disk that holds the Raft log.
+
+    This and the memory fields are 0 if they were not reported.
+    """
     history_warnings: tuple[str, ...] = ()
-    """On the leader: that the history lags, or has a recent gap, as sentences."""
+    """Warnings that the history of cleanups lags behind or has a recent gap. Only the leader sets them."""
     stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
-    """(handler, the stores that it sees) for each handler; none for one that cannot reach them."""
+    """(handler, its stores on this node) for each handler. The stores are empty if the handler cannot reach them."""
     not_ready: tuple[str, ...] = ()
-    """Why this node is not ready to answer clients, as sentences; empty when it is."""
+    """Sentences that explain why this node is not ready to serve clients. Empty if it is ready."""
     spaces: tuple[Space, ...] = ()
     clock_speed: float = 1.0
-    """On the leader: cluster time as a share of real time, lately. 1 until that is measured."""
+    """The recent speed of cluster time relative to real time. It is 1 until the leader has measured it."""
     failures: tuple[tuple[str, str], ...] = ()
-    """From its latest check: (what this node or a peer has failed to do, and that peer, if there is one)."""
+    """The failures that the node's latest health check found, as (action that failed, id of the peer involved or
+    "").
+    """
     disabled_reasons: tuple[tuple[str, str], ...] = ()
-    """(handler, `WarningReason`) for each of `disabled_handlers`. Empty before version 0.7, like the next."""
+    """(handler, `WarningReason`) for each of `disabled_handlers`. Nodes older than version 0.7 leave it empty."""
     handlers_reason: str = ""
-    """The `WarningReason` of `handlers_problem`."""
+    """The `WarningReason` for `handlers_problem`. Nodes older than version 0.7 leave it empty."""
     restart: RestartFacts | None = None
-    """None unless the node was asked to check itself, and before version 0.7."""
+    """Whether the node could restart. None unless a health check was requested, or if the node is older than 0.7."""
     discarding_handlers: tuple[str, ...] = ()
-    """On the leader: the handlers whose waits for a worker end by themselves, through `when_absent`. Sorted."""
+    """The handlers that discard the cleanups of absent hosts (`when_absent`), sorted. Only the leader sets it.
 
-    # The rest is not sent to peers.
+    Their cleanups that wait for a worker need no operator.
+    """
+
+    # The remaining fields are not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()
-    """Empty unless the node leads."""
+    """The status of each handler. Empty unless the node is the leader."""
     cluster_id: str = ""
     last_index: int = 0
-    """The end of this node's own log."""
+    """The index of the last entry in this node's log."""
     operations_waiting: int = 0
-    """Operations that wait on this node to be sealed into a batch."""
+    """The number of operations that are queued on this node, and not yet in a batch."""
     batches_in_flight: int = 0
-    """Batches that this node proposed and that are not yet applied."""
+    """The number of batches that this node has proposed and that are not yet applied."""
     peers_connected: int = 0
     feature_level: int = 0
-    """The highest level that this node can read."""
+    """The highest feature level whose log entries this node can read."""
     digest_agreed_index: int = 0
-    """The last index at which this node's digest matched one that another node noted; 0 before the first."""
+    """The last log index at which this node's state digest matched another node's, or 0 before the first match."""
     digest_differences: int = 0
-    """How often this node saw, or received a report of, a differing digest."""
+    """The number of state digest mismatches that this node has detected or that were reported to it."""
     archive: ArchiveFacts | None = None
-    """None without a storage."""
+    """The progress of archiving the log, or None if the node has no backup storage."""
     history: HistoryFacts | None = None
-    """None if this node records none."""
+    """The progress of writing the history of cleanups, or None if this node records no history."""
     refusals: Mapping[tuple[str, str], int] = field(default_factory=dict)
-    """Refusals on connections between nodes, by (kind of connection, cause). The causes are few and fixed."""
+    """The number of refusals on connections between nodes, by (kind of connection, cause).
+
+    The set of causes is fixed.
+    """

@@ -1,13 +1,19 @@
-"""Compares the stores that a node sees with the recorded ones, and with what the other voters see (I16). Pure.
+"""Detects a handler that points at the wrong store, by comparing its stores with the recorded ones and with other
+voters'.
+
+A *store* is a place in which a handler deletes, such as a root folder, a bucket or a database. The cluster records a
+handler's stores when the handler is first used (I16). A store's *prefix* is the start of the targets that the handler
+derives for it now. Its *spelling* is the start of those targets in the replicated state: the prefix that the store had
+when it was first recorded. All functions here are pure.
 
 Invariants:
 
-- A recorded store changes only when an operator accepts that. A store that is not recorded yet is recorded when all
-  voters see it, and until then is cleaned by the nodes that outnumber those that see something else.
-- The targets in a store keep their first spelling, wherever it moves and whatever it is called. So no move loses a
-  keep, or lets two resources own one thing.
+- A recorded store changes only when an operator accepts the change. A new store is recorded when all voters report
+  it. Until then, a node cleans in it only if the nodes that agree with it outnumber those that report another store.
+- The targets in a store keep their first spelling, even if the store is moved or renamed. So a move never loses a
+  keep, and never lets two resources own the same thing.
 
-Must not know: kinds of handlers, how nodes ask each other.
+Must not know: kinds of handlers, how nodes query each other.
 """
 
 from collections import Counter
@@ -21,9 +27,9 @@ from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, Store
 
 Stores = tuple[StoreRecord, ...]
 Records = Mapping[str, HandlerStores]
-"""The cluster's record, by handler."""
+"""The stores that the cluster has recorded, by handler name."""
 Sights = Mapping[str, Stores]
-"""What one node sees, by handler. A handler that cannot reach its stores there has none."""
+"""The stores that one node currently sees, by handler name. The tuple is empty if the handler cannot reach them."""
 
 
 # -- One node and the record -------------------------------------------------------------------------------------------
@@ -31,41 +37,62 @@ Sights = Mapping[str, Stores]
 
 @dataclass(frozen=True)
 class Comparison:
-    """What the record says about the stores that a node sees for one handler."""
+    """The result of comparing one handler's stores on this node with the stores that the cluster has recorded."""
 
     stores: Stores = ()
-    """Those that it sees, each with its `spelling`."""
+    """The handler's stores on this node, each with the `spelling` (target prefix) that the cluster uses for it."""
     problem: str = ""
-    """How they differ. The node cleans nothing with this handler."""
+    """How the stores differ from the recorded ones, or "".
+
+    While it is set, the node cleans nothing with this handler.
+    """
     new: Stores = ()
-    """Those that are not recorded yet."""
+    """The stores that the cluster has not recorded yet."""
     is_refused: bool = False
-    """The handler was never used, and is a second name for a recorded place. No lease may name it."""
+    """True if the handler was never used, and duplicates another handler's recorded store.
+
+    No lease may then name it.
+    """
     unidentified: Stores = ()
-    """The new ones without an id, if a recorded store has left the configuration: it may have moved there."""
+    """The new stores that have no id yet, and so could be a recorded store that has disappeared from the
+    configuration.
+    """
 
     @cached_property
-    def _moves(self) -> list[tuple[str, str]]:
+    def _moved_prefixes(self) -> list[tuple[str, str]]:
+        """(current prefix, prefix in the replicated state) for each store that has moved."""
         return [(each.prefix, each.spelling) for each in self.stores if each.prefix != each.spelling]
 
     def spelled(self, target: str) -> str:
-        """A target of the handler as the cluster spells it."""
-        return _respelled(target, self._moves) if self._moves else target
+        """Convert a target that the handler derived to the form in which the cluster stores it.
+
+        The two forms differ only if the store has moved.
+        """
+        return _replace_prefix(target, self._moved_prefixes) if self._moved_prefixes else target
 
     def own(self, target: str) -> str:
-        """The reverse of `spelled`."""
-        return _respelled(target, ((new, old) for old, new in self._moves)) if self._moves else target
+        """Convert a target that the cluster has stored to the form that the handler derives now. Reverses `spelled`."""
+        return (
+            _replace_prefix(target, ((new, old) for old, new in self._moved_prefixes))
+            if self._moved_prefixes
+            else target
+        )
 
     def needs_id(self, target: str) -> bool:
-        """Whether the spelling of a handler's target may depend on an id that it has not seen."""
+        """Return True if the target is in a store whose id must be known before the target can be converted for
+        storing.
+        """
         return any(target.startswith(f"{each.prefix}/") for each in self.unidentified)
 
     def is_ambiguous(self, target: str) -> bool:
-        """Whether it may lie in either of two stores: one has moved, and the other is at its former place."""
-        return bool(self._moves) and sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
+        """Return True if a stored target could be in either of two stores: a moved one, or a new one at its old
+        location.
+        """
+        return bool(self._moved_prefixes) and sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
 
 
-def _respelled(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
+def _replace_prefix(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
+    """Replace the target's prefix, using the first (old, new) pair that matches."""
     for old, new in prefixes:
         if target.startswith(f"{old}/"):
             return new + target.removeprefix(old)
@@ -73,34 +100,47 @@ def _respelled(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
 
 
 def compare(handler: str, sights: Sights, records: Records) -> Comparison:
-    """`sights` has all handlers of the node."""
+    """Compare one handler's stores on this node with the recorded ones.
+
+    `sights` must contain all handlers of the node.
+    """
     row = records.get(handler)
     recorded = {each.name: each for each in (row.stores if row else ())}
     stores = []
     problems = []
     new = []
-    for seen in sights[handler]:
-        known = recorded.get(seen.name)
-        if known is not None and _link_was_swapped(known, seen):
+    is_used_but_unrecorded = row is not None and not row.stores
+    for configured in sights[handler]:
+        known = recorded.get(configured.name)
+        if known is not None and _link_was_swapped(known, configured):
             known = None
-        owner, twin = _twin(seen, sights, records)
-        if known is None and row is not None and not row.stores and twin is not None and twin.prefix != seen.prefix:
-            twin = None  # it was used beside its twin before either was recorded: see `second_names`
-        stores.append(seen := replace(seen, spelling=_spelling(seen, known, twin)))
+        owner, twin = _find_same_recorded_store(configured, sights, records)
+        is_second_name = known is None and twin is not None and twin.prefix != configured.prefix
+        if is_second_name and is_used_but_unrecorded:
+            twin = None  # both handlers were in use before either store was recorded; see `second_names`
+        seen = replace(configured, spelling=_choose_stored_prefix(configured, known, twin))
+        stores.append(seen)
         if known is not None and (problem := difference(known, seen)):
             problems.append(problem)
-        elif known is None and twin is not None and twin.prefix != seen.prefix:
+        elif is_second_name and twin is not None:
             problems.append(f"{seen.place} is recorded for the handler {owner!r}, whose targets begin {twin.prefix}")
         elif known != seen:
             new.append(seen)
-    left = {_scheme(each) for _, each in _with_targets(records) if each.id and each.place not in _places(sights)}
-    unidentified = tuple(each for each in new if not each.id and _scheme(each) in left)
+    vanished = (
+        each
+        for _, each in _recorded_stores_with_prefix(records)
+        if each.id and each.place not in _configured_places(sights)
+    )
+    vanished_schemes = {_scheme(each) for each in vanished}
+    unidentified = tuple(each for each in new if not each.id and _scheme(each) in vanished_schemes)
     is_refused = bool(problems) and row is None
     return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), is_refused, unidentified)
 
 
 def accepted(comparison: Comparison, row: HandlerStores | None) -> Stores:
-    """The stores that a node sees, except that a move counts only once an operator has accepted it."""
+    """Return the handler's stores on this node, but the recorded version of each while a change has not been
+    accepted.
+    """
     recorded = {each.name: each for each in row.stores} if row and comparison.problem else {}
     return tuple(recorded.get(each.name, each) for each in comparison.stores)
 
@@ -109,17 +149,21 @@ def _scheme(store: StoreRecord) -> str:
     return store.prefix.partition(":")[0]
 
 
-def _places(sights: Sights) -> set[str]:
+def _configured_places(sights: Sights) -> set[str]:
+    """Return the locations of all stores on this node that have a target prefix."""
     return {each.place for stores in sights.values() for each in stores if each.prefix}
 
 
-def _with_targets(records: Records) -> Iterator[tuple[str, StoreRecord]]:
-    """The recorded stores whose targets have a prefix, each with its handler."""
+def _recorded_stores_with_prefix(records: Records) -> Iterator[tuple[str, StoreRecord]]:
+    """Yield (handler, store) for each recorded store that has a target prefix."""
     return ((row.handler, each) for row in records.values() for each in row.stores if each.prefix)
 
 
 def difference(known: StoreRecord, seen: StoreRecord) -> str:
-    """How a store is not the known one of its name, or ""."""
+    """Describe how the store `seen` differs from `known`, the earlier store of the same name.
+
+    Return "" if they match.
+    """
     if seen.place != known.place:
         return f"it leads to {seen.place}, and no longer to {known.place}"
     if known.id and seen.id != known.id:
@@ -132,7 +176,10 @@ def difference(known: StoreRecord, seen: StoreRecord) -> str:
 
 
 def _link_was_swapped(known: StoreRecord, seen: StoreRecord) -> bool:
-    """The same path leads to another store with targets of its own, in which no earlier cleanup can run."""
+    """Return True if the same path now leads to a different store, as when a symbolic link is repointed.
+
+    The new store has a different target prefix, so no earlier cleanup can run in it.
+    """
     return known.place == seen.place and known.prefix != seen.prefix and _ids_differ(known, seen)
 
 
@@ -140,30 +187,39 @@ def _ids_differ(one: StoreRecord, other: StoreRecord) -> bool:
     return bool(one.id and other.id) and one.id != other.id
 
 
-def _twin(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, StoreRecord | None]:
-    """A recorded store that is the same as this one, with its handler. One with the same targets comes first.
+def _find_same_recorded_store(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, StoreRecord | None]:
+    """Find a recorded store that is the same physical store as `seen`. Return (its handler, the store), or ("", None).
 
-    A copy has the id of its original. So an equal id counts only if the original has left the node's configuration.
+    A store with the same target prefix is preferred. A copy of a store has the id of its original, so an equal id
+    counts only if the original is not in the node's configuration any more.
     """
-    places = _places(sights)
-    twins = [
-        (handler, each)
-        for handler, each in _with_targets(records)
-        if seen.prefix and not _ids_differ(each, seen)
-        if each.place == seen.place or (each.id and each.id == seen.id and each.place not in places)
-    ]
+    places = _configured_places(sights)
+
+    def is_same_store(recorded: StoreRecord) -> bool:
+        if not seen.prefix or _ids_differ(recorded, seen):
+            return False
+        has_moved = bool(recorded.id) and recorded.id == seen.id and recorded.place not in places
+        return recorded.place == seen.place or has_moved
+
+    twins = [(handler, each) for handler, each in _recorded_stores_with_prefix(records) if is_same_store(each)]
     return min(twins, key=lambda twin: twin[1].prefix != seen.prefix, default=("", None))
 
 
-def _spelling(seen: StoreRecord, known: StoreRecord | None, twin: StoreRecord | None) -> str:
-    """A handler that takes the targets of its twin shares their spelling. Otherwise it keeps its own."""
+def _choose_stored_prefix(seen: StoreRecord, known: StoreRecord | None, twin: StoreRecord | None) -> str:
+    """Return the prefix under which the cluster stores the targets of the store `seen`.
+
+    `known` is the handler's recorded store of that name, and `twin` is a recorded store that is physically the same. A
+    store that adopts its twin's prefix also adopts the twin's stored prefix. Otherwise it keeps the one that it has.
+    """
     shares_targets = twin is not None and twin.prefix == seen.prefix and (known is None or known.prefix != seen.prefix)
     earlier = twin if shares_targets or known is None else known
-    return earlier.spelling if earlier is not None and _scheme(earlier) == _scheme(seen) else seen.prefix
+    if earlier is not None and _scheme(earlier) == _scheme(seen):
+        return earlier.spelling
+    return seen.prefix
 
 
 def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:
-    """(place, handler, handler) wherever two handlers give the same things different targets."""
+    """Yield (location, first handler, second handler) wherever two handlers derive different targets for one store."""
     first: dict[tuple[str, str], tuple[str, str]] = {}
     for handler, stores in sights.items():
         for each in (each for each in stores if each.prefix):
@@ -176,17 +232,22 @@ def second_names(sights: Sights) -> Iterator[tuple[str, str, str]]:
 
 
 def in_use(sights: Sights, records: Records) -> list[str]:
-    """The handlers whose stores are to be recorded: the used ones, and those that share a place with one of them."""
+    """Return the handlers whose stores should be recorded: those in use, and those that share a store with one in
+    use.
+    """
     used = [name for name in sights if name in records or ANY_HANDLER in records]
     places = {each.place for name in used for each in sights[name] if each.prefix}
     return [name for name, stores in sights.items() if name in used or any(each.place in places for each in stores)]
 
 
 def dissent(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
-    """Why a node may not clean stores that are not recorded yet: "" if it may, None if it is too early to say.
+    """Check a handler's unrecorded stores on this node against what the other voters report.
 
-    `voters` has those that have answered. If each has other options, as a plug-in's may be, and no id tells their
-    stores apart, nothing says which one is wrong.
+    Return "" if the node may clean in them, the reason if it may not, and None if more responses are needed. `voters`
+    contains the voters that have responded.
+
+    If every voter has different options, which is possible for a plug-in, and no ids distinguish their stores, no node
+    can be shown to be wrong, so each may clean.
     """
     seen = {voter: sights[handler] for voter, sights in voters.items() if handler in sights}
     counts = Counter(seen.values())
@@ -194,28 +255,39 @@ def dissent(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | No
         return ""
     for voter, theirs in seen.items():
         pairs = [(other, mine) for other in theirs for mine in own if other.name == mine.name and other != mine]
-        if theirs and theirs != own and (2 * counts[theirs] > len(seen) or any(_ids_differ(*each) for each in pairs)):
+        is_majority = 2 * counts[theirs] > len(seen)
+        if theirs and theirs != own and (is_majority or any(_ids_differ(*each) for each in pairs)):
             other, mine = pairs[0] if pairs else (theirs[-1], own[-1])
-            told = [f"{each.place} with the id {each.id}" if each.id else each.place for each in (mine, other)]
-            return f"it sees {told[0]}, and {voter} sees {told[1] if told[0] != told[1] else 'other options'}"
-    return None if () in counts else ""
+            here = _format_store(mine)
+            there = _format_store(other)
+            if here == there:
+                there = "other options"
+            return f"it sees {here}, and {voter} sees {there}"
+    is_unreachable_somewhere = () in counts
+    return None if is_unreachable_somewhere else ""
+
+
+def _format_store(store: StoreRecord) -> str:
+    return f"{store.place} with the id {store.id}" if store.id else store.place
 
 
 def agreed(handler: str, voters: Collection[Sights]) -> Stores:
-    """The handler's stores if all of these voters see the same; otherwise none."""
+    """Return the handler's stores if all of these voters report the same ones, and otherwise an empty tuple."""
     seen = {sights.get(handler, ()) for sights in voters}
     return seen.pop() if len(seen) == 1 else ()
 
 
 def with_stores(handler: str, records: Records, stores: Stores, *, only: bool = False) -> HandlerStores:
-    """The handler's next row: these stores in place of those with their names, or with `only` in place of all.
+    """Return the handler's updated record, in which `stores` replace the recorded stores that have the same names.
 
-    A moved store that a swapped link has left stays under another name, so that it has its spelling after a rollback.
+    With `only`, they replace all recorded stores. If a store that had moved is displaced by a repointed symbolic link,
+    it stays recorded under another name, so that it gets its stored prefix back if the link is rolled back.
     """
     row = records.get(handler, HandlerStores(handler))
     before = () if only else row.stores
     spellings = {each.name: each.spelling for each in stores}
     moved = (each for each in before if each.spelling != each.prefix)
-    left = (each for each in moved if each.name in spellings and spellings[each.name] != each.spelling)
-    by_name = {each.name: each for each in (*before, *(replace(each, name=each.prefix) for each in left), *stores)}
+    displaced = (each for each in moved if each.name in spellings and spellings[each.name] != each.spelling)
+    renamed = (replace(each, name=each.prefix) for each in displaced)
+    by_name = {each.name: each for each in (*before, *renamed, *stores)}
     return HandlerStores(handler, tuple(by_name.values()), row.revision + 1)

@@ -1,4 +1,8 @@
-"""The share of each turn of the main loop that long work may take, so that renewals never wait behind it."""
+"""Limits how long bulk work may run in each iteration of the main event loop, so that it never delays renewals.
+
+A *turn* is one iteration of the event loop. Bulk work, such as batch calls, listings and watches, runs in *slices* of
+bounded size. A *rest* is a short pause of all bulk work, in which the loop accepts new calls.
+"""
 
 import asyncio
 import time
@@ -7,53 +11,63 @@ from collections.abc import Callable
 from itertools import chain, islice
 
 TURN_NS = 5_000_000
-"""No slice begins when the first slice of this turn began longer ago."""
+"""The time budget of one loop iteration. No further slice of bulk work starts this long after the first one."""
 REST_STEP_S = 0.001
 QUIET_STEPS = 3
 REST_STEPS_MAX = 30
 WOKEN_MAX = 64
-"""Waiters that may try in one turn. Waking a thousand to let ten through would use up the budget by itself."""
+"""The most waiters that are woken in one loop iteration. Waking a thousand of them would itself use up the budget."""
 
 
 class TurnBudget:
-    """The time in each turn of the main loop that the long work of all calls shares.
+    """A time budget for each turn (iteration) of the main event loop, shared by the bulk work of all calls.
 
-    Batches, lists and watches work in bounded slices, and wait here before each. A turn therefore lasts for the budget
-    plus one slice, however many callers there are. Each of the three has its line, and the lines take turns.
+    Batches, lists and watches work in bounded slices, and call `wait` before each slice. A turn therefore lasts at most
+    for the budget plus one slice, however many callers there are. Each of the three kinds of work has its own queue,
+    and the queues are served round-robin.
 
     grpc.aio accepts one call at a time, and needs several turns for each. If every turn were full, a burst of renewals
-    would wait for seconds, unseen. So after a full turn the long work rests until no more calls arrive, or for
-    `REST_STEPS_MAX` steps. Full batches of the log and snapshots have no line, but share that rest.
+    would wait for seconds without the node noticing. So after a full turn, bulk work pauses ("rests") until no more
+    calls arrive, or for `REST_STEPS_MAX` steps. Full log batches and snapshots have no queue here, but share that
+    pause.
     """
 
     def __init__(self, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
-        """The loop's own clock will not do: uvloop reads it once a turn."""
+        """Measure time with `monotonic_ns`. The loop's clock is unsuitable, as uvloop updates it only once per
+        iteration.
+        """
         self._monotonic_ns = monotonic_ns
         self._began_ns: int | None = None
         self._waiters: OrderedDict[str, dict[asyncio.Event, None]] = OrderedDict()
         self._resting: list[Callable[[], None]] = []
-        self._is_turning = False
+        self._is_turn_end_scheduled = False
         self._quiet_steps = 0
 
     def note_call(self) -> None:
-        """A call has arrived, so more may be waiting."""
+        """Record that a call has arrived.
+
+        This extends the current pause of bulk work, since more calls may be waiting.
+        """
         self._quiet_steps = 0
 
-    def after_rest(self, go_on: Callable[[], None]) -> None:
-        """Begin or join a rest, and call `go_on` at its end."""
-        self._resting.append(go_on)
+    def after_rest(self, resume: Callable[[], None]) -> None:
+        """Pause bulk work so that the loop can accept new calls, or join the current pause.
+
+        Call `resume` when it ends.
+        """
+        self._resting.append(resume)
         self._quiet_steps = 0
-        self._expect_next_turn()
+        self._schedule_end_of_turn()
 
     async def wait(self, line: str = "batches") -> None:
-        """Return when one slice may run. Run it before the next `await`."""
-        if not self._waiters and self._take():
+        """Wait in the queue `line` until one slice of bulk work may run. Run the slice before the next `await`."""
+        if not self._waiters and self._try_start_slice():
             return
         woken = asyncio.Event()
         self._waiters.setdefault(line, {})[woken] = None
         try:
             await woken.wait()
-            while not self._take():
+            while not self._try_start_slice():
                 woken.clear()
                 await woken.wait()
         finally:
@@ -61,36 +75,39 @@ class TurnBudget:
             if not self._waiters[line]:
                 del self._waiters[line]
 
-    def _take(self) -> bool:
+    def _try_start_slice(self) -> bool:
+        """Return True if this turn has time left for another slice. The first slice of a turn starts the clock."""
         now_ns = self._monotonic_ns()
         if self._began_ns is None:
             self._began_ns = now_ns
-            self._expect_next_turn()
+            self._schedule_end_of_turn()
         return now_ns - self._began_ns < TURN_NS
 
-    def _expect_next_turn(self) -> None:
-        if not self._is_turning:
-            self._is_turning = True
+    def _schedule_end_of_turn(self) -> None:
+        if not self._is_turn_end_scheduled:
+            self._is_turn_end_scheduled = True
             asyncio.get_running_loop().call_soon(self._end_turn)
 
     def _end_turn(self) -> None:
         self._quiet_steps = 0
-        self._rest(REST_STEPS_MAX if self._waiters or self._resting else 0)
+        self._pause_while_calls_arrive(REST_STEPS_MAX if self._waiters or self._resting else 0)
 
-    def _rest(self, steps: int) -> None:
+    def _pause_while_calls_arrive(self, steps: int) -> None:
+        """Keep bulk work paused for up to `steps` more steps, or until no call has arrived for `QUIET_STEPS` steps."""
         if steps and self._quiet_steps < QUIET_STEPS:
             self._quiet_steps += 1
-            asyncio.get_running_loop().call_later(REST_STEP_S, self._rest, steps - 1)
+            asyncio.get_running_loop().call_later(REST_STEP_S, self._pause_while_calls_arrive, steps - 1)
         else:
-            self._next_turn()
+            self._start_next_turn()
 
-    def _next_turn(self) -> None:
+    def _start_next_turn(self) -> None:
+        """Reset the budget, wake some waiters, and rotate the queues."""
         self._began_ns = None
-        self._is_turning = False
+        self._is_turn_end_scheduled = False
         while self._resting:
             asyncio.get_running_loop().call_soon(self._resting.pop())
         for woken in islice(chain(*self._waiters.values()), WOKEN_MAX):
             woken.set()
         if self._waiters:
             self._waiters.move_to_end(next(iter(self._waiters)))
-            self._expect_next_turn()  # it comes after those that were just woken
+            self._schedule_end_of_turn()  # the turn ends after the waiters that were just woken have run
