@@ -1,11 +1,13 @@
-"""Connects cleanups to the node: builds the handler registry, and adapts it and the log for their users.
+"""Connects the cleanup package to the rest of the node, and builds the handler registry from the node's settings.
 
-`RegistryResolver` serves the API. `NodeLedger` gives the executor the machine and the commit queue.
+`RegistryResolver` adapts the registry for the API. `NodeLedger` adapts the state machine and the commit queue for the
+executor.
 
 Invariants:
-- Claims and reports are never forwarded: a claim is valid only for the leader that proposed it (I8).
-- The executor counts as leading only while a majority has recently confirmed it. A leader that was paused for an hour
-  starts no delete when it wakes.
+
+- Claims and reports are never forwarded to another node: a claim is valid only for the leader that proposed it (I8).
+- The executor treats this node as leader only while a majority has recently confirmed it. A leader that was paused for
+  an hour starts no deletion when it resumes.
 
 Must not know: what a handler does.
 """
@@ -74,15 +76,16 @@ from garbagetruck.cluster.replication.leadership import Leadership
 from garbagetruck.cluster.store_comparison import Sights
 
 SPACES_MAX = 100
+"""The most stores whose disk usage a node reports, so that its status always fits into one message."""
 SPACE_CHARACTERS_MAX = 300
+"""The length to which each text in a disk usage report is truncated."""
 _SPACE_TEXTS = ("store", "purge_problem", "warning")
-"""A node reports this many stores at most, and cuts their texts, so that a status always fits into one message."""
 
 _log = structlog.get_logger(__name__)
 
 
 class RegistryResolver(CleanupResolver):
-    """The API's view of the registry. Runs on the node's main loop."""
+    """Implements `CleanupResolver` for the API on top of the handler registry. Runs on the node's main loop."""
 
     def __init__(self, registry: HandlerRegistry) -> None:
         self._registry = registry
@@ -119,9 +122,8 @@ class RegistryResolver(CleanupResolver):
 
     @override
     def has_workers(self, handler: str) -> bool:
-        return (registered := self._registry.find(handler)) is not None and isinstance(
-            registered.handler, WorkerHandler
-        )
+        registered = self._registry.find(handler)
+        return registered is not None and isinstance(registered.handler, WorkerHandler)
 
     @override
     def disabled(self) -> Mapping[str, str]:
@@ -155,14 +157,14 @@ class RegistryResolver(CleanupResolver):
 
 
 def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
-    """How full the handlers' stores are, each once. A report that makes no sense is left out."""
+    """Return the disk usage of each handler's stores, without duplicates. Invalid reports are skipped."""
     found: dict[tuple[str, str], Space] = {}
     for registered in registry.handlers:
-        with suppress(Exception):  # plug-in code; a status must not fail with it
-            for told in map(asdict, islice(registered.handler.list_space(), SPACES_MAX)):
-                texts = {key: shortened(printable(told[key]), SPACE_CHARACTERS_MAX) for key in _SPACE_TEXTS}
-                space = msgspec.convert(told | texts | {"handler": registered.settings.name}, Space)
-                if space.total_bytes and all(0 <= each < 2**63 for each in told.values() if isinstance(each, int)):
+        with suppress(Exception):  # an error in a plug-in must not make the status fail
+            for reported in map(asdict, islice(registered.handler.list_space(), SPACES_MAX)):
+                texts = {key: shortened(printable(reported[key]), SPACE_CHARACTERS_MAX) for key in _SPACE_TEXTS}
+                space = msgspec.convert(reported | texts | {"handler": registered.settings.name}, Space)
+                if space.total_bytes and all(0 <= each < 2**63 for each in reported.values() if isinstance(each, int)):
                     found[space.handler, space.store] = space
     return tuple(found.values())[:SPACES_MAX]
 
@@ -170,7 +172,10 @@ def spaces_of(registry: HandlerRegistry) -> tuple[Space, ...]:
 def registry_of(
     settings: NodeSettings, *, run_blocking: RunBlocking, make_thread: MakeThread, joined: bool = False
 ) -> HandlerRegistry:
-    """Make a node's handlers. `joined`: it is no founder. Performs no I/O. Raises `HandlerSettingsError`."""
+    """Build the registry of a node's handlers from its settings, without any I/O.
+
+    `joined` is True if the node joined an existing cluster. Raises `HandlerSettingsError`.
+    """
     return build_registry(
         settings.handlers.values(),
         run_blocking=run_blocking,
@@ -182,28 +187,35 @@ def registry_of(
 def check_handlers(
     handlers: Mapping[str, HandlerSettings], *, data_dir: Path | None = None, cluster_id: str = "", look: bool = True
 ) -> tuple[Problem, ...]:
-    """All problems with the handlers' options, then, with `look`, with their surroundings. Changes nothing."""
+    """Return all problems in the handlers' options and, with `look`, in their environment. This changes nothing."""
     faults: list[HandlerSettingsError] = []
     markers = Markers(data_dir, cluster_id=cluster_id)
     registry = build_registry(handlers.values(), run_blocking=run_directly, markers=markers, faults=faults)
     remedy = "correct it, or the handler's table"
-    around = [Problem(f"handlers.{name}", problem, remedy) for name, problem in (registry.check() if look else ())]
-    return (*map(problem_of, faults), *around)
+    found = registry.check() if look else ()
+    environment_problems = [Problem(f"handlers.{name}", problem, remedy) for name, problem in found]
+    return (*map(problem_of, faults), *environment_problems)
 
 
 def configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
-    """The stores of the valid handlers, as a new cluster would spell them. Blocks."""
+    """Return the stores of the valid handlers, with the target prefixes that a new cluster would record. Does blocking
+    I/O.
+    """
 
-    def resolved(store: StoreRecord) -> StoreRecord:
-        prefix = f"file:{os.path.realpath(store.place)}" if store.prefix == f"file:{store.place}" else store.prefix
+    def resolve_symlinks(store: StoreRecord) -> StoreRecord:
+        prefix = store.prefix
+        if prefix == f"file:{store.place}":
+            prefix = f"file:{os.path.realpath(store.place)}"
         return msgspec.structs.replace(store, prefix=prefix, spelling=prefix)
 
     registry = build_registry(handlers.values(), run_blocking=run_directly, faults=[])
-    return registry.with_unlisted({name: tuple(map(resolved, stores)) for name, stores in registry.sights.items()})
+    return registry.with_unlisted(
+        {name: tuple(map(resolve_symlinks, stores)) for name, stores in registry.sights.items()}
+    )
 
 
 def problem_of(error: HandlerSettingsError) -> Problem:
-    """The error as a configuration problem."""
+    """Convert an error in a handler's settings to a configuration `Problem`."""
     return Problem(error.key, error.problem, error.remedy)
 
 
@@ -211,11 +223,17 @@ def problem_of(error: HandlerSettingsError) -> Problem:
 
 PROPOSAL_TIMEOUT_S = 5.0
 PROVED_WITHIN_MS = 1_000
-"""The maximum age of a leadership confirmation: about one election timeout, as no other node can lead sooner."""
+"""How recently a majority must have confirmed this leader for it to delete anything.
+
+It is about one election timeout, because no other node can become leader sooner.
+"""
 
 
 class NodeLedger(Ledger, ApplyListener):
-    """Runs on the node's main loop; `is_leading` may be called from any thread."""
+    """Implements `Ledger` for the executor on top of the node's state machine and commit queue.
+
+    It runs on the node's main loop, except that `is_leading` may be called from any thread.
+    """
 
     def __init__(
         self,
@@ -227,7 +245,10 @@ class NodeLedger(Ledger, ApplyListener):
         proved_within_ms: int = PROVED_WITHIN_MS,
         held: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`held`: whether no cleanup may start here, whatever the machine says. Safe to call from any thread."""
+        """`held` returns True while this node must start no cleanup, regardless of the replicated state.
+
+        It must be thread-safe.
+        """
         self._held = held
         self._machine = machine
         self._queue = queue
@@ -325,10 +346,10 @@ class NodeLedger(Ledger, ApplyListener):
     def is_leading(self) -> bool:
         try:
             if self._held():
-                return False  # to the executor that is the same: no effect begins
+                return False  # reporting "not leading" keeps the executor from starting any deletion
             return self._leadership.leading and self._clock.uncredited_ms() <= self._proved_within_ms
         except NotLeadingError:
-            return False  # asked from another thread, while leadership was being lost
+            return False  # another thread called this just as the leadership was lost
 
     @override
     async def wait_for_work(self) -> None:

@@ -1,19 +1,24 @@
-"""One attempt at one cleanup: what each answer and outcome means for it. `pipeline.py` does the waiting.
+"""The decisions in one attempt at one cleanup: which operation to propose after each handler result and each log
+outcome.
+
+An attempt observes the target, claims the cleanup in the log, lets the handler clean, and reports the result in the
+log. This module is synchronous; `pipeline.py` makes the calls and awaits them.
 
 Invariants:
 
-- The target is derived again from handler and parameters, and must equal the committed one. Otherwise a handler that is
-  configured differently than at the acquire would touch something that no resource owns.
-- NOT_ATTEMPTED means that the handler has started no effect. `reports.before_outcomes` makes the one exception.
+- The target is derived again from the handler and parameters, and must equal the committed target. Otherwise a handler
+  whose configuration has changed since the lease was taken would delete something that no resource owns.
+- NOT_ATTEMPTED means that the handler has not started to delete. The one exception is a report that
+  `reports.downgrade_to_basic_report` has converted.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
-- A kept target is never claimed (I14). Its step is passed over, but only after a handler that may keep the whole
-  resource has answered: the later steps would delete what that handler protects. While that target exists, its answer
-  can still change, so they wait.
-- After a restore, a target that differs from what the cleanups had left is not deleted without an operator (I9). A
-  first cleanup that is asked again is only observed, unless it may keep the resource.
-- An answer counts only for the stores that the handler had when the attempt began (I16). Once they have changed, or the
-  handler is disabled, nothing is claimed or started, and a failure counts for no breaker.
+- A kept target is never claimed (I14). Its step is skipped. But if its handler may keep the whole resource, the handler
+  is queried first, because the later steps would delete what it protects. While that target exists, the handler's
+  decision can still change, so the later steps wait.
+- After a restore, a target that differs from what earlier attempts left behind is deleted only if an operator decides
+  so (I9). If the restore repeats a resource's first step, that step is only observed, unless it may keep the resource.
+- A handler's result is valid only for the stores that it had when the attempt began (I16). Once the stores have changed
+  or the handler is disabled, nothing is claimed or started, and a failure does not count towards the circuit breaker.
 
 Must not know: the other attempts of its batch, the event loop.
 """
@@ -42,20 +47,20 @@ from garbagetruck.cluster.cleanup.registry import (
 )
 from garbagetruck.cluster.cleanup.reports import (
     Unanswered,
-    as_last,
-    before_keeps,
-    before_outcomes,
-    before_trash,
-    is_reportable,
-    keep_of,
-    keep_report_of,
-    not_attempted,
-    postponement_of,
+    build_keep_operation,
+    build_keep_report,
+    build_not_attempted_report,
+    build_postponement,
+    describe_unsupported_keep,
+    downgrade_to_basic_report,
+    exempt_from_breaker,
+    is_valid_result,
+    make_failure_permanent,
     report_of,
-    size_of,
-    without_breaker,
+    strip_trash_expiry,
+    valid_size_or_none,
 )
-from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, to_reserve, with_batches
+from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, add_batch_counts, to_reserve
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.interface import (
@@ -93,7 +98,10 @@ BEFORE_LONG_CLAIMS = (
 )
 STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
-"""In place of an answer that did not come in time. A handler may raise a `TimeoutError` of its own much sooner."""
+"""The sentinel error for a handler call that exceeded its timeout.
+
+It is compared by identity, because a handler may raise a `TimeoutError` of its own much sooner.
+"""
 _ENDS = {result: AttemptEnd[result.name] for result in ReportResult}
 _SUCCESSES = frozenset({*OUTCOMES, ReportResult.GOES_ON})
 
@@ -104,22 +112,28 @@ class Next(enum.Enum):
     """What the executor does with the resource after the attempt."""
 
     CLEANED = "cleaned"
-    """Nothing: its target is gone."""
+    """The target was deleted, so the executor has nothing more to do."""
     FREE = "free"
-    """Nothing: the machine decides when it is due again."""
+    """The executor releases the resource. The state machine decides when its cleanup is due again."""
     REST = "rest"
-    """Skip it for a while: its claim failed or its worker is gone, and that would happen again at once."""
+    """The executor skips the resource for a while: its claim failed or its worker is gone, so a retry now would fail
+    too.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptContext:
-    """What all attempts of one leadership share."""
+    """The dependencies that all attempts share during one term of this node as leader."""
 
     node_id: str
     ledger: Ledger
     leads: Callable[[], bool]
-    """Whether the leadership continues, and the ledger can prove that. May be called from any thread."""
+    """Returns True while this node leads and a majority has recently confirmed that.
+
+    It may be called from any thread.
+    """
     is_over: Callable[[], bool]
+    """Returns True once this term as leader has ended."""
     registry: HandlerRegistry
     settings: ExecutorSettings
     meter: CleanupMeter
@@ -128,27 +142,37 @@ class AttemptContext:
 
 
 def idempotency_key(cluster_id: str, namespace: str, resource: str, generation: int, step: int = 0) -> str:
-    """32 hexadecimal characters for one cleanup of one generation of one resource of one cluster."""
+    """Return the key that is the same for all attempts at one cleanup step, as 32 hexadecimal characters.
+
+    The key differs between clusters, resources, generations and steps.
+    """
     text = "\0".join((cluster_id, namespace, resource, f"{generation}.{step}" if step else str(generation)))
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
 class Attempt:
-    """Its public methods stand in the order of their use. `end` is called once, wherever it ends."""
+    """The state of one attempt at one cleanup.
+
+    The public methods are listed in the order in which the pipeline calls them. `end` is called exactly once, at
+    whichever stage the attempt stops.
+    """
 
     operation: CleanupOperation
-    """What to propose next."""
+    """The operation that the pipeline should propose next for this attempt."""
 
     def __init__(self, resource: Resource, registered: Registered, context: AttemptContext) -> None:
         assert resource.cleanup is not None, "a due resource has a cleanup"
         self.handler = registered.handler
         self.parameters = dict(resource.cleanup.parameters)
-        self.observed = self.parameters
-        """The parameters for `observe`."""
+        self.observe_parameters = self.parameters
+        """The parameters that are passed to the handler's `observe`."""
         if (quiet_ms := context.ledger.quiet_ms(resource)) is not None:
-            self.observed = Doubted(self.parameters, quiet_ms, context.ledger.orphaned_for_ms(resource))
-        self.line = (resource.namespace, id(registered.settings))
-        """Equal for attempts that may share a batch. The commit queue lets namespaces take turns."""
+            self.observe_parameters = Doubted(self.parameters, quiet_ms, context.ledger.orphaned_for_ms(resource))
+        self.batch_key = (resource.namespace, id(registered.settings))
+        """The batching key: only attempts with equal keys share a batch.
+
+        It includes the namespace, because the commit queue serves namespaces round-robin.
+        """
         self.timeout_ms = registered.settings.attempt_timeout_ms or context.settings.attempt_timeout_ms
         self.report_until_ns = 0
         self._resource = resource
@@ -158,21 +182,24 @@ class Attempt:
         self._context = context
         self._stores_seen = context.registry.stores_seen(self._spec.handler)
         self._is_kept = False
-        self._found: str | CleanupResult = ABSENT
-        """The target's identity, or a failure to report without cleaning."""
+        self._observation: str | CleanupResult = ABSENT
+        """The result of observing: the target's identity, or a failure that is reported without cleaning."""
         self._size_bytes: int | None = None
         self._is_cached = False
-        """Whether other hosts may still reach the target by its name after the cleanup: see `CachedIdentity`."""
+        """True if other hosts may still reach the deleted target through a cache. See `CachedIdentity`."""
         self._tally: Tally | None = None
-        """Only for a cleanup that deletes rows in batches."""
+        """The count of reserved and committed row batches, or None unless the cleanup deletes rows in batches."""
         self._claim: CleanupClaimed | None = None
         self._claimed_ns = 0
-        self._open = False
-        """Whether the handler may start effects: from its start until it has answered, timed out or been cancelled."""
+        self._may_delete = False
+        """True while the handler may delete: from the start of `clean` until it returns, times out or is cancelled."""
         self._report: ReportCleanup | None = None
 
-    def has_its_stores(self) -> bool:
-        """Whether the handler still serves the stores that it had when the attempt began. Any thread may ask."""
+    def is_handler_unchanged(self) -> bool:
+        """Return True if the handler is enabled and has the same stores as when the attempt began.
+
+        This is thread-safe.
+        """
         registry = self._context.registry
         name = self._spec.handler
         return name not in registry.disabled and registry.stores_seen(name) == self._stores_seen
@@ -180,49 +207,53 @@ class Attempt:
     # -- before the claim -------------------------------------------------------------------------------------
 
     def needs_observing(self) -> bool:
-        """If not, `operation` is set."""
+        """Return True if the handler must observe the target. Otherwise set `operation` to what is proposed instead."""
         self._is_kept = self._context.ledger.is_kept(self._spec.target)
         if self._is_kept and self._registered.may_keep(self.parameters) is False:
-            self.operation = keep_of(self._resource)
+            self.operation = build_keep_operation(self._resource)
         elif self.timeout_ms > SHORT_ATTEMPT_MS_MAX and not self._context.ledger.features().long_claims:
             self._postpone(NotYet(BEFORE_LONG_CLAIMS))
-        elif (failure := self._verify()) is not None:
-            self._decide(failure)
+        elif (failure := self._verify_target()) is not None:
+            self._choose_operation(failure)
         else:
             return True
         return False
 
-    def take_observation(self, identity: object, error: BaseException | None) -> bool:
-        """Set `operation` from the answer to `observe`. Return False if there is nothing to propose."""
+    def handle_observation(self, identity: object, error: BaseException | None) -> bool:
+        """Set `operation` from the result of the handler's `observe`. Return False if there is nothing to propose."""
         ledger = self._context.ledger
         match error:
             case None if type(identity) is BatchedIdentity:
                 self._plan_batches(identity)
-            case None if isinstance(identity, str) and _is_valid(identity):
+            case None if isinstance(identity, str) and _is_valid_identity(identity):
                 if isinstance(identity, (SizedIdentity, CachedIdentity)):
                     self._is_cached = type(identity) is CachedIdentity
-                    self._size_bytes = size_of(identity.size_bytes) if ledger.features().sizes else None
+                    self._size_bytes = valid_size_or_none(identity.size_bytes) if ledger.features().sizes else None
                     identity = str(identity)
-                self._decide(identity)
+                self._choose_operation(identity)
             case None:
-                self._decide(CleanupResult.failed("not observed: the handler gave no valid identity"))
+                self._choose_operation(CleanupResult.failed("not observed: the handler gave no valid identity"))
             case NotStarted():
                 return False
             case WrongStore():
                 self._context.registry.look_again(self._spec.handler)
                 return False
             case Keep() if ledger.features().remembered_keeps:
-                self.operation = keep_of(self._resource, error)
+                self.operation = build_keep_operation(self._resource, error)
             case Keep() | NotYet():
-                self._postpone(error if isinstance(error, NotYet) else NotYet(before_keeps(error)))
+                not_yet = error if isinstance(error, NotYet) else NotYet(describe_unsupported_keep(error))
+                self._postpone(not_yet)
                 return ledger.features().cleanup_outcomes
             case ObservationError(retryable=retryable, of_target=of_target):
-                self._decide(CleanupResult.failed(f"not observed: {error}", retryable=retryable, of_target=of_target))
+                self._choose_operation(
+                    CleanupResult.failed(f"not observed: {error}", retryable=retryable, of_target=of_target)
+                )
             case _:
-                self._decide(CleanupResult.failed(f"not observed: {error!r}"))
+                self._choose_operation(CleanupResult.failed(f"not observed: {error!r}"))
         return True
 
     def _plan_batches(self, identity: BatchedIdentity) -> None:
+        """Reserve row batches for the claim, or postpone the cleanup if the cluster does not support batches yet."""
         ledger = self._context.ledger
         if not ledger.features().row_batches:
             self._postpone(NotYet(BEFORE_BATCHES))
@@ -230,38 +261,47 @@ class Attempt:
         has_rate = self._registered.settings.rate is not None
         reserved = to_reserve(identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate)
         self._tally = Tally(reserved, self._is_held_back)
-        self._decide(str(identity))
+        self._choose_operation(str(identity))
 
-    def _decide(self, found: str | CleanupResult) -> None:
+    def _choose_operation(self, found: str | CleanupResult) -> None:
+        """Set `operation` to a claim, a keep or a postponement. `found` is the target's identity, or a failure."""
         if not self._is_kept:
-            if self._is_made_again(found):
+            if self._may_be_recreated(found):
                 found = CleanupResult.failed(MAY_BE_IN_USE, retryable=False, of_target=True)
-            is_over = isinstance(found, str) and self._is_only_observed()
-            self._found, self.operation = found, keep_of(self._resource) if is_over else self._claim_of(found)
+            if isinstance(found, str) and self._is_check_only_step():
+                self.operation = build_keep_operation(self._resource)
+            else:
+                self.operation = self._build_claim(found)
+            self._observation = found
         elif isinstance(found, CleanupResult):
             because = f"its target is kept, and its handler cannot say whether to keep the rest: {found.error}"
             self._postpone(NotYet(because))
-        elif is_seen(found) and self._deletes_later():
+        elif is_seen(found) and self._has_steps_left_to_delete():
             self._postpone(NotYet(STILL_UNDECIDED))
         else:
-            self.operation = keep_of(self._resource)
+            self.operation = build_keep_operation(self._resource)
 
-    def _is_made_again(self, found: str | CleanupResult) -> bool:
+    def _may_be_recreated(self, found: str | CleanupResult) -> bool:
+        """Return True if the cleanup began before a restore, and the target that exists now may be a newer one."""
         resource = self._resource
         if not (resource.restored and isinstance(found, str) and is_seen(found)):
             return False
         first = resource.first_identity
         return resource.interrupted is not None or (is_seen(first) and found != first)
 
-    def _is_only_observed(self) -> bool:
-        is_asked_again = self._resource.restored and self._resource.interrupted is not None
-        return is_asked_again and self._registered.may_keep(self.parameters) is False
+    def _is_check_only_step(self) -> bool:
+        """Return True if a restore repeats this step only to check its target, so that the step is skipped
+        afterwards.
+        """
+        is_repeated = self._resource.restored and self._resource.interrupted is not None
+        return is_repeated and self._registered.may_keep(self.parameters) is False
 
-    def _deletes_later(self) -> bool:
+    def _has_steps_left_to_delete(self) -> bool:
+        """Return True if a remaining step of the resource has a target that is not kept, and so would be deleted."""
         return not all(self._context.ledger.is_kept(each.target) for each in self._resource.cleanups_left)
 
-    def _verify(self) -> CleanupResult | None:
-        """Return a failure unless this node's handler would touch exactly the committed target."""
+    def _verify_target(self) -> CleanupResult | None:
+        """Return None if this node's handler derives exactly the committed target, and otherwise a failure."""
         try:
             target = self._context.registry.canonical_target(self._spec.handler, self.parameters)
         except InvalidParametersError as error:
@@ -279,42 +319,52 @@ class Attempt:
         return CleanupResult.failed(refusal, retryable=False)
 
     def _postpone(self, answer: NotYet) -> None:
-        """Without a claim, the resource can still be leased, and no attempt is used up."""
+        """Set `operation` to a postponement. It makes no claim, so the resource can be leased, and no attempt is used
+        up.
+        """
         is_locked = isinstance(answer, Locked) and self._context.ledger.features().witnesses
         is_timed = isinstance(answer, TimedWait) and self._context.ledger.features().timed_waits
-        self.operation = replace(postponement_of(self._resource, answer), is_locked=is_locked, is_timed=is_timed)
+        self.operation = replace(build_postponement(self._resource, answer), is_locked=is_locked, is_timed=is_timed)
 
-    def _claim_of(self, found: str | CleanupResult) -> ClaimCleanup:
+    def _build_claim(self, found: str | CleanupResult) -> ClaimCleanup:
         resource = self._resource
-        of = (resource.namespace, resource.name, resource.generation, resource.revision, self._context.node_id)
+        common = (resource.namespace, resource.name, resource.generation, resource.revision, self._context.node_id)
         duration_ms = self.timeout_ms + MARGIN_MS
         if not isinstance(found, str):
-            return ClaimCleanup(*of, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
+            return ClaimCleanup(*common, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
         embargo_ms = self._registered.embargo_ms(self.parameters, found)
         if self._is_cached and self._registered.settings.embargo_ms is None:
             embargo_ms = max(embargo_ms, CACHED_MS_MAX)
         is_embargoed = embargo_ms and self._context.ledger.readable().embargoes
+        claimed_embargo_ms = embargo_ms if is_embargoed else None
         batches = () if self._tally is None else self._tally.reserved
-        return ClaimCleanup(*of, duration_ms, found, embargo_ms if is_embargoed else None, self._size_bytes, batches)
+        return ClaimCleanup(*common, duration_ms, found, claimed_embargo_ms, self._size_bytes, batches)
 
-    def not_claimed(self, reason: str) -> None:
-        """`operation` was refused, or its outcome is unknown. The resource is examined again if it is still due."""
+    def record_failed_claim(self, reason: str) -> None:
+        """Count a claim that was refused, or whose outcome is unknown, in the metrics.
+
+        The executor picks the resource again if it is still due.
+        """
         if isinstance(self.operation, ClaimCleanup):
             self._context.meter.claim_refused(self._spec.handler, reason)
 
-    def take_outcome(self, outcome: Outcome, clean_until_ns: int) -> Next | None:
-        """Return None if it is a claim. Otherwise the attempt is over."""
+    def handle_claim_outcome(self, outcome: Outcome, clean_until_ns: int) -> Next | None:
+        """Handle the outcome of the proposed claim, postponement or keep.
+
+        Return None if a claim was granted. Otherwise the attempt is over, and the result says what the executor does
+        next.
+        """
         if isinstance(outcome, CleanupClaimed):
             self._claim, self._claimed_ns = outcome, self._context.monotonic_ns()
             self.report_until_ns = clean_until_ns + MARGIN_MS * NS_PER_MS
             return None
         match self.operation, outcome:
             case _, Refused(reason=reason):
-                self.not_claimed(reason)
+                self.record_failed_claim(reason)
                 return Next.REST
             case PostponeCleanup(because=because), CleanupReported(due_ms=due_ms):
                 again_in_ms = due_ms - self._context.ledger.clock_ms()
-                _log.info("cleanup_not_yet", **self._subject(), because=because, again_in_ms=again_in_ms)
+                _log.info("cleanup_not_yet", **self._resource_log_fields(), because=because, again_in_ms=again_in_ms)
             case KeepCleanup(because=because, whole=whole), CleanupReported(state=state):
                 self._log_keep(state, because, whole=whole)
             case _:
@@ -324,23 +374,27 @@ class Attempt:
     # -- under the claim --------------------------------------------------------------------------------------
 
     @property
-    def _granted(self) -> CleanupClaimed:
+    def _granted_claim(self) -> CleanupClaimed:
         assert self._claim is not None, "it is claimed"
         return self._claim
 
     def needs_cleaning(self, *, is_in_time: bool) -> bool:
-        """If not, `operation` is its report: the observation has failed, or the claim is of no use any more."""
-        if not isinstance(self._found, str):
-            self._set_report(report_of(self._key, self._granted.token, self._found, untouched=True))
-        elif not is_in_time:
-            self._set_report(not_attempted(self._key, self._granted.token, NOT_USED))
-        elif not self.has_its_stores():
-            self._set_report(not_attempted(self._key, self._granted.token, STORES_CHANGED))
-        else:
-            self._open = True
-        return self._open
+        """Return True if the handler should now clean. Otherwise set `operation` to the report for the unused claim.
 
-    def call(
+        A claim stays unused if observing failed, if its time or the leadership has run out, or if the handler has
+        changed.
+        """
+        if not isinstance(self._observation, str):
+            self._set_report(report_of(self._key, self._granted_claim.token, self._observation, untouched=True))
+        elif not is_in_time:
+            self._set_report(build_not_attempted_report(self._key, self._granted_claim.token, NOT_USED))
+        elif not self.is_handler_unchanged():
+            self._set_report(build_not_attempted_report(self._key, self._granted_claim.token, STORES_CHANGED))
+        else:
+            self._may_delete = True
+        return self._may_delete
+
+    def build_call(
         self,
         cluster_id: str,
         founded_ms: int,
@@ -348,13 +402,18 @@ class Attempt:
         remaining_s: Callable[[], float],
         nearest_kept: Callable[[str], str],
     ) -> CleanupCall:
-        """`nearest_kept` returns a target if it is kept, else the nearest kept one that contains it, else ""."""
+        """Build the argument for the handler's `clean`.
+
+        `nearest_kept` takes a target, and returns it if it is kept, else the nearest kept target that contains it, else
+        "".
+        """
         resource = self._resource
-        claim = self._granted
+        claim = self._granted_claim
         spec = self._spec
-        assert isinstance(self._found, str), "it needs cleaning"
+        assert isinstance(self._observation, str), "it needs cleaning"
         kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.own_target(spec)
+        within_kept = target.removesuffix(spec.target.removeprefix(kept)) if kept else ""
         make_call = CleanupCall if self._tally is None else partial(BatchedCall, tally=self._tally)
         return make_call(
             cluster_id=cluster_id,
@@ -365,53 +424,62 @@ class Attempt:
             target=target,
             fencing_token=claim.token,
             idempotency_key=idempotency_key(cluster_id, *self._key, resource.generation, resource.step),
-            identity=self._found,
+            identity=self._observation,
             attempt=claim.attempt,
             remaining_s=remaining_s,
             still_leading=self._still_leading,
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
             erase=resource.grace_ended,
-            within_kept=kept and target.removesuffix(spec.target.removeprefix(kept)),
+            within_kept=within_kept,
             founded_ms=founded_ms,
         )
 
     def _still_leading(self) -> bool:
-        return self._open and self._context.leads() and self.has_its_stores()
+        """Return True if the handler may still delete: its call is open, this node leads, and its stores are
+        unchanged.
+        """
+        return self._may_delete and self._context.leads() and self.is_handler_unchanged()
 
     def _is_held_back(self) -> bool:
-        return not self._context.ledger.may_continue(self._key, self._granted.token)
+        return not self._context.ledger.may_continue(self._key, self._granted_claim.token)
 
-    def take_result(self, result: object, error: BaseException | None) -> None:
-        """Set `operation` to the report of the answer to `clean`."""
-        self._open = False
+    def handle_clean_result(self, result: object, error: BaseException | None) -> None:
+        """Set `operation` to the report for what the handler's `clean` returned or raised."""
+        self._may_delete = False
         key = self._key
-        token = self._granted.token
+        token = self._granted_claim.token
         if isinstance(error, WrongStore):
             self._context.registry.look_again(self._spec.handler)
-        if error is None and is_reportable(result):
-            report = self._with_details(report_of(key, token, result), result)
+        if error is None and is_valid_result(result):
+            report = self._add_size_and_embargo(report_of(key, token, result), result)
         elif isinstance(error, NotStarted | WrongStore):
-            report = not_attempted(key, token, str(error))
+            report = build_not_attempted_report(key, token, str(error))
         elif not isinstance(error, Keep):
             is_unanswered = error is TIMED_OUT or isinstance(error, Unanswered)
-            report = report_of(key, token, CleanupResult.failed(self._fault(result, error)))
+            report = report_of(key, token, CleanupResult.failed(self._describe_failure(result, error)))
             report = replace(report, unanswered=is_unanswered and self._context.ledger.features().lost_reports)
         elif self._context.ledger.features().remembered_keeps:
-            report = keep_report_of(key, token, error)
+            report = build_keep_report(key, token, error)
         else:
-            waits = CleanupResult.accepted(before_keeps(error), put_off=True, untouched=True)
+            waits = CleanupResult.accepted(describe_unsupported_keep(error), put_off=True, untouched=True)
             report = report_of(key, token, waits)
-        self._set_report(report if self._tally is None else with_batches(report, self._tally))
+        if self._tally is not None:
+            report = add_batch_counts(report, self._tally)
+        self._set_report(report)
 
-    def _with_details(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
+    def _add_size_and_embargo(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
+        """Add the deleted bytes to the report, and whether it ends the embargo, if the cluster supports these
+        fields.
+        """
         if not self._context.ledger.features().sizes:
             return report
         outlasts_success = self._registered.settings.embargo_after_success or self._is_cached
         lifts = not outlasts_success and report.result in _SUCCESSES
-        return replace(report, removed_bytes=size_of(result.removed_bytes), lifts_embargo=lifts)
+        return replace(report, removed_bytes=valid_size_or_none(result.removed_bytes), lifts_embargo=lifts)
 
-    def _fault(self, result: object, error: BaseException | None) -> str:
+    def _describe_failure(self, result: object, error: BaseException | None) -> str:
+        """Return the error message for a `clean` call that raised, timed out or returned an invalid result."""
         match error:
             case None:
                 return f"the handler answered {result!r}"
@@ -427,34 +495,45 @@ class Attempt:
     # -- the report -------------------------------------------------------------------------------------------
 
     def _set_report(self, report: ReportCleanup) -> None:
+        """Log a finished cleanup, and set `operation` to the report in a form that every member can read."""
         if (outcome := OUTCOMES.get(report.result)) is not None:
-            if outcome is ALREADY_GONE and isinstance(self._found, str):
-                outcome = self._resource.if_gone_after(self._found)
+            if outcome is ALREADY_GONE and isinstance(self._observation, str):
+                outcome = self._resource.if_gone_after(self._observation)
             # Log first: if the report is lost, this line is the only record of the deletion.
             trash = {"in_trash_until": format_moment(report.trash_until_ms)} if report.trash_until_ms else {}
-            _log.info("cleanup_done", **self._names(), outcome=End.of(outcome).value, **trash)
+            _log.info("cleanup_done", **self._claim_log_fields(), outcome=End.of(outcome).value, **trash)
         else:
-            # A failure on one host says nothing about the others, nor does one in a store that this node has lost.
-            is_local = self._spec.host or not self.has_its_stores()
-            report = self._limit_attempts(without_breaker(report) if is_local else report)
-        if self._context.is_over():  # the handler has swallowed its cancellation
+            # A failure on a single host, or in a store that has changed, does not show that the handler is broken.
+            if self._spec.host or not self.is_handler_unchanged():
+                report = exempt_from_breaker(report)
+            report = self._limit_attempts(report)
+        if self._context.is_over():  # the leadership has ended, but the handler ignored its cancellation
             return
-        self._report, ledger = report, self._context.ledger
-        readable = report if ledger.features().cleanup_outcomes else before_outcomes(report)
-        is_early = readable.trash_until_ms and not ledger.features().trash_reports
-        self.operation = before_trash(readable) if is_early else readable
+        self._report = report
+        ledger = self._context.ledger
+        if not ledger.features().cleanup_outcomes:
+            report = downgrade_to_basic_report(report)
+        if report.trash_until_ms and not ledger.features().trash_reports:
+            report = strip_trash_expiry(report)
+        self.operation = report
 
     def _limit_attempts(self, report: ReportCleanup) -> ReportCleanup:
-        """Apply the handler's limit of attempts. A breaker's trial is exempt, since it tests the handler."""
+        """Make a failure permanent if the handler's `attempts_max` is reached.
+
+        A trial attempt under an open circuit breaker is exempt, because it only tests the handler.
+        """
         attempts_max = self._registered.settings.attempts_max
         if report.result is not ReportResult.FAILED or attempts_max is None:
             return report
         if self._resource.failures + 1 < attempts_max or self._context.ledger.has_breaker(self._spec.handler):
             return report
-        return as_last(report, attempts_max)
+        return make_failure_permanent(report, attempts_max)
 
-    def take_receipt(self, outcome: Outcome | None, clock_ms: int) -> Next:
-        """Log and count the outcome of the report, which came at `clock_ms`. None: it did not come in time."""
+    def handle_report_outcome(self, outcome: Outcome | None, clock_ms: int) -> Next:
+        """Log and count the outcome of the proposed report, and return what the executor does next.
+
+        `outcome` arrived at the cluster time `clock_ms`. It is None if it did not arrive in time.
+        """
         report = self._report
         assert report is not None, "it was proposed"
         match outcome:
@@ -464,26 +543,28 @@ class Attempt:
             case CleanupReported(state=state) if report.result is ReportResult.KEEP:
                 self._log_keep(state, report.error, whole=True)
             case CleanupReported() if report.result is ReportResult.GOES_ON:
-                _log.info("cleanup_goes_on", **self._names(), told=report.error)
+                _log.info("cleanup_goes_on", **self._claim_log_fields(), told=report.error)
             case CleanupReported() if report.result is ReportResult.ACCEPTED:
-                _log.info("cleanup_accepted", **self._names(), told=report.error)
+                _log.info("cleanup_accepted", **self._claim_log_fields(), told=report.error)
             case CleanupReported() if report.result is ReportResult.NOT_ATTEMPTED:
-                _log.info("cleanup_not_attempted", **self._names(), told=report.error)
+                _log.info("cleanup_not_attempted", **self._claim_log_fields(), told=report.error)
             case CleanupReported(state=state):
-                _log.warning("cleanup_failed", **self._names(), error=report.error, state=state.value)
+                _log.warning("cleanup_failed", **self._claim_log_fields(), error=report.error, state=state.value)
             case Refused(message=message):
-                # Either an earlier proposal of this report was applied after all, or the claim is over.
-                _log.info("cleanup_report_refused", **self._names(), error=message)
+                # Either an earlier proposal of this report was applied after all, or the claim has expired.
+                _log.info("cleanup_report_refused", **self._claim_log_fields(), error=message)
             case None:
                 self._context.meter.report_lost(self._spec.handler)
-                _log.warning("cleanup_report_lost", **self._names())
+                _log.warning("cleanup_report_lost", **self._claim_log_fields())
             case other:
                 raise AssertionError(f"a report was answered with {other!r}")
         return Next.FREE
 
     def end(self) -> None:
-        """Count a claimed attempt for the metrics and the breaker. One that was cancelled has no report."""
-        self._open = False
+        """Finish the attempt. If it had a claim, record it in the metrics and, unless it was cancelled, for the
+        breaker.
+        """
+        self._may_delete = False
         if self._claim is None:
             return
         context = self._context
@@ -495,15 +576,15 @@ class Attempt:
 
     def _log_keep(self, state: ResourceState, because: str, *, whole: bool) -> None:
         if state is ResourceState.DEAD_LETTER:
-            _log.warning("cleanup_kept_too_late", **self._subject(), because=because, state=state.value)
+            _log.warning("cleanup_kept_too_late", **self._resource_log_fields(), because=because, state=state.value)
         elif whole or self._is_kept:
-            _log.info("cleanup_kept", **self._subject(), because=because or None, whole=whole)
+            _log.info("cleanup_kept", **self._resource_log_fields(), because=because or None, whole=whole)
 
-    def _names(self) -> dict[str, object]:
-        claim = self._granted
-        return {**self._subject(), "token": claim.token, "attempt": claim.attempt}
+    def _claim_log_fields(self) -> dict[str, object]:
+        claim = self._granted_claim
+        return {**self._resource_log_fields(), "token": claim.token, "attempt": claim.attempt}
 
-    def _subject(self) -> dict[str, object]:
+    def _resource_log_fields(self) -> dict[str, object]:
         return {
             "namespace": self._resource.namespace,
             "resource": self._resource.name,
@@ -513,5 +594,5 @@ class Attempt:
         }
 
 
-def _is_valid(identity: str) -> bool:
+def _is_valid_identity(identity: str) -> bool:
     return len(identity) <= IDENTITY_CHARACTERS_MAX and identity.isprintable()

@@ -1,6 +1,6 @@
 """Counts each handler's failures, and decides when its circuit breaker should open.
 
-Must not know: what an open breaker does, which the replicated machine decides.
+Must not know: what an open breaker does, which the replicated state machine decides.
 """
 
 from collections import defaultdict, deque
@@ -13,13 +13,13 @@ from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup
 
 WINDOW_ATTEMPTS_MAX = 1_000
-"""A window keeps at most this many attempts, the latest ones."""
+"""The most attempts that a handler's sliding window holds. Beyond this number, the oldest is dropped."""
 _SUCCESSES = (ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON, ReportResult.KEEP)
 
 
 @dataclass(slots=True)
 class _Window:
-    """The latest attempts of one handler. The count is kept current, because it is read after every attempt."""
+    """A sliding window of one handler's recent attempts, with a running count of their failures."""
 
     ends: deque[tuple[int, bool]] = field(default_factory=deque)
     """The end time of each attempt and whether it failed, oldest first."""
@@ -27,46 +27,49 @@ class _Window:
 
     def add(self, at_ns: int, *, failed: bool) -> None:
         if len(self.ends) == WINDOW_ATTEMPTS_MAX:
-            self._drop()
+            self._drop_oldest()
         self.ends.append((at_ns, failed))
-        self.failures += failed
+        if failed:
+            self.failures += 1
 
-    def forget_before(self, at_ns: int) -> None:
+    def drop_older_than(self, at_ns: int) -> None:
         while self.ends and self.ends[0][0] < at_ns:
-            self._drop()
+            self._drop_oldest()
 
-    def _drop(self) -> None:
+    def _drop_oldest(self) -> None:
         _, failed = self.ends.popleft()
-        self.failures -= failed
+        if failed:
+            self.failures -= 1
 
 
 class FailureWatch:
-    """The recent attempts of all handlers. Runs on the executor's loop.
+    """Tracks the recent failure rate of each handler, for its circuit breaker. Runs on the executor's loop.
 
     Successes and retryable failures count, including timeouts and failed observations. Permanent failures and cancelled
-    attempts say nothing about the handler's health. Each leadership counts from zero: a lasting outage shows again
-    after a few attempts.
+    attempts are ignored, because they do not reflect the handler's health. Each new leader counts from zero: a lasting
+    outage is detected again after a few attempts.
     """
 
     def __init__(self, settings: BreakerSettings, monotonic_ns: Callable[[], int]) -> None:
         self._settings = settings
         self._monotonic_ns = monotonic_ns
         self._windows: dict[str, _Window] = defaultdict(_Window)
-        """By handler."""
+        """The window of recent attempts for each handler name."""
 
     def count(self, handler: str, report: ReportCleanup) -> None:
-        """Count an attempt by its report, unless its failure concerns only its own target."""
-        failed = report.result is ReportResult.FAILED or report.last  # only the limit made the last failure final
+        """Record the result of an attempt, unless it is a failure that concerns only that attempt's target."""
+        # `last` marks a retryable failure that became permanent only because the attempts were used up.
+        failed = report.result is ReportResult.FAILED or report.last
         if (failed or report.result in _SUCCESSES) and not report.of_target:
             self._windows[handler].add(self._monotonic_ns(), failed=failed)
 
     def verdict(self, handler: str) -> str | None:
-        """Why the handler's breaker should open, as a clause; None when it should not."""
+        """Return the reason why the handler's breaker should open, or None if it should stay closed."""
         settings = self._settings
         window = self._windows.get(handler)
         if not settings.failures_min or window is None:
             return None
-        window.forget_before(self._monotonic_ns() - settings.window_ms * NS_PER_MS)
+        window.drop_older_than(self._monotonic_ns() - settings.window_ms * NS_PER_MS)
         failures = window.failures
         attempts = len(window.ends)
         if failures < settings.failures_min or failures <= settings.share * attempts:

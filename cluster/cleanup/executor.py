@@ -1,15 +1,18 @@
-"""The leader's executor: picks due cleanups for free slots, and runs their attempts.
+"""The leader's cleanup executor, which picks due cleanups and starts attempts at them while slots are free.
+
+A *slot* is the permission to run one attempt. `scheduling.py` has the limits and the fair order.
 
 Invariants (I1, I4, I8):
 
-- Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Those
-  of workers have bounds of their own (`workers/dispatch.py`). Where no slots are configured, a quick `file` or `s3`
-  handler may run more, by its `Pace`.
-- While calls arrive, a handler's backlog is cleaned in small steps, unless it grows or a disk is below its floor.
-- A resource has one attempt at a time.
-- The backlog is read only as far as attempts start, so its length costs nothing.
-- A cleanup whose handler is unknown or disabled here is never claimed. An unknown handler is logged once.
-- No claim and no effect begins after `stopped_leading`.
+- Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Attempts
+  that run on workers have separate limits (`workers/dispatch.py`). A fast `file` or `s3` handler without configured
+  slots may run more attempts, as far as its `Pace` allows.
+- While clients are writing, a handler's backlog is cleaned in small steps, unless the backlog grows or a disk has less
+  free space than its configured floor.
+- A resource has at most one attempt at a time.
+- The backlog is read only as far as attempts start, so a long backlog costs nothing extra.
+- A cleanup whose handler is unknown or disabled on this node is never claimed. An unknown handler is logged once.
+- No claim is proposed and no deletion begins after `stopped_leading`.
 
 Must not know: what an attempt does, how claims are replicated.
 """
@@ -48,14 +51,14 @@ from garbagetruck.cluster.machine.queries import in_turn
 
 BUSY_POLL_S = 0.002
 QUICK_S = 1.0
-"""A quick batch takes less than this from its start to its report."""
+"""The time within which a `file` or `s3` handler must finish a batch, from start to report, to get extra attempts."""
 
 _log = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
 class _Leadership:
-    """The executor's state for one epoch in which this node leads."""
+    """The executor's state for one term of this node as leader."""
 
     epoch: int
     context: AttemptContext = field(init=False)
@@ -64,20 +67,20 @@ class _Leadership:
     draining: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     idle: bool = False
-    """Cleanups wait, but the last pass could start none."""
+    """True if cleanups are waiting, but the last scheduling pass could not start any."""
     unknown_handlers: set[str] = field(default_factory=set)
-    """Those that have been logged."""
+    """The unknown handlers that have already been logged."""
     loops: set[asyncio.Task[None]] = field(default_factory=set)
     opening: set[str] = field(default_factory=set)
-    """Handlers whose breakers are being opened."""
+    """The handlers for which a proposal to open the circuit breaker is in flight."""
     batches: set[asyncio.Task[None]] = field(default_factory=set)
-    """The pipeline's tasks. Each attempt is in one of them."""
+    """The tasks that run the pipeline's batches. Each running attempt belongs to one of these tasks."""
     backlogs: dict[str, Backlog] = field(default_factory=dict)
-    """By handler, while more of its cleanups wait than a small step takes."""
+    """The throttling state of each handler that has more than `SMALL_STEP` cleanups waiting."""
 
 
 class _Started(NamedTuple):
-    """What is needed at the end of an attempt."""
+    """The bookkeeping for a running attempt, which the executor needs when the attempt ends."""
 
     key: ResourceKey
     handler: str
@@ -86,10 +89,11 @@ class _Started(NamedTuple):
 
 
 class CleanupExecutor:
-    """Runs on the node's main loop. The registry is started before the first leadership, and stopped after `stop`.
+    """Starts attempts at due cleanups while this node is the leader. Runs on the node's main loop.
 
-    `node_id` names the executor in claims. `monotonic_ns` counts suspend (`CLOCK_BOOTTIME`), because a claim also runs
-    out while the host sleeps. `on_fatal` ends the node after a bug in the executor; it may be called more than once.
+    Start the registry before the node first leads, and stop it after `stop`. `node_id` identifies the executor in
+    claims. `monotonic_ns` must include suspended time (`CLOCK_BOOTTIME`), because a claim also expires while the host
+    sleeps. `on_fatal` stops the node after a bug in the executor; it may be called more than once.
     """
 
     def __init__(
@@ -116,15 +120,15 @@ class CleanupExecutor:
         self._slots = Slots(settings.slots_max, {}, settings.file_attempts_max)
         self._rates = Rates({}, monotonic_ns)
         self._running: Counter[str] = Counter()
-        """Attempts by handler."""
+        """The number of running attempts for each handler."""
         self._running_max: dict[str, int] = {}
-        """Of the handlers that have a backlog: where the present step ends."""
+        """The current limit on running attempts for each handler whose backlog is being throttled."""
         self._started: dict[Attempt, _Started] = {}
         self._changed: set[str] = set()
-        """The handlers whose attempts have started or ended in this turn of the loop."""
+        """The handlers for which an attempt has started or ended in this iteration of the event loop."""
         self._paces: dict[str, Pace] = {}
-        """Of the handlers that gather their calls, and so gain by larger batches than their slots allow."""
-        self.roster = Roster(registry, self._wake)
+        """The measured speed of each handler that batches its calls, and so may run more attempts than it has slots."""
+        self.roster = Roster(registry, self._wake_dispatch_loop)
         self.absences = AbsenceWatch(ledger, registry, self.roster)
         self._dispatcher = Dispatcher(
             ledger=ledger,
@@ -137,28 +141,28 @@ class CleanupExecutor:
         self.listing = HandlerList(ledger, registry, self.roster, self._dispatcher, self._running.__getitem__)
         self._turns = Turns()
         self._busy: set[ResourceKey] = set()
-        """Resources that have an attempt, or rest after one."""
+        """The resources that must not get a new attempt, because one is running or they are waiting before a retry."""
         self._resting: dict[ResourceKey, asyncio.TimerHandle] = {}
         self._leadership: _Leadership | None = None
         self._ending: set[asyncio.Task[None]] = set()
-        """Cancelled tasks of earlier leaderships that have not ended yet."""
-        registry.on_enabled = self._read_handlers
-        self._read_handlers()
+        """The tasks from earlier terms as leader that were cancelled but have not finished yet."""
+        registry.on_enabled = self._update_handler_limits
+        self._update_handler_limits()
 
     @property
     def unknown_handlers(self) -> Mapping[str, int]:
-        """How many cleanups wait for each handler that this node lacks. Empty unless it leads."""
+        """The number of waiting cleanups for each handler that is not registered here. Empty unless this node leads."""
         if self._leadership is None:
             return {}
         return {name: count for name, count in self._ledger.waiting_counts().items() if not self._registry.find(name)}
 
     @property
     def running(self) -> int:
-        """How many attempts run now, those being cancelled included."""
+        """The number of running attempts, including those that are being cancelled."""
         return len(self._started)
 
     def started_leading(self, epoch: int) -> None:
-        """Claim and clean from now on. Does not block or await."""
+        """Start claiming and running cleanups, because this node has become the leader. Does not block."""
         assert self._leadership is None, "one leadership at a time"
         leadership = self._leadership = _Leadership(epoch)
         leadership.context = AttemptContext(
@@ -176,18 +180,21 @@ class CleanupExecutor:
             leadership.context,
             random=self._random,
             spawn=partial(self._spawn, leadership.batches),
-            on_end=partial(self._attempt_ended, leadership),
+            on_end=partial(self._on_attempt_ended, leadership),
         )
         self._watch.forget()
-        _ = self._spawn(leadership.loops, self._dispatch(leadership))
-        _ = self._spawn(leadership.loops, self._listen(leadership))
-        _ = self._spawn(leadership.loops, self._patrol(leadership))
+        _ = self._spawn(leadership.loops, self._run_dispatch_loop(leadership))
+        _ = self._spawn(leadership.loops, self._wake_on_new_work(leadership))
+        _ = self._spawn(leadership.loops, self._run_periodic_checks(leadership))
         self.absences.started_leading()
         _ = self._spawn(leadership.loops, self.absences.run())
         self.roster.open(f"{epoch:x}-{self._monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
-        """Stop at once: no effect begins after this call. Does not block or await. Idempotent."""
+        """Cancel all attempts, because this node has lost the leadership. No deletion begins after this call.
+
+        The call does not block, and is idempotent.
+        """
         del epoch
         leadership = self._leadership
         self._leadership = None
@@ -195,7 +202,7 @@ class CleanupExecutor:
             return
         leadership.over = True
         self.roster.close()
-        self._dispatcher.forget()
+        self._dispatcher.reset()
         for task in (*leadership.loops, *leadership.batches):
             task.cancel()
             self._ending.add(task)
@@ -206,7 +213,10 @@ class CleanupExecutor:
         self._resting.clear()
 
     async def drain(self, timeout_s: float) -> bool:
-        """Claim nothing more in this leadership, and let attempts end. False when some run on after `timeout_s`."""
+        """Start no more attempts in this term, and wait for the running ones.
+
+        Return False if some outlast `timeout_s`.
+        """
         leadership = self._leadership
         if leadership is None:
             return True
@@ -218,10 +228,10 @@ class CleanupExecutor:
         return not leadership.batches
 
     async def run_until_idle(self) -> None:
-        """Start what can start without waiting to be woken, and return when no attempt runs or rests any more."""
+        """Start every cleanup that can start now, and return when no attempt is running or waiting before a retry."""
         while (leadership := self._leadership) is not None:
-            self._dispatcher.patrol()
-            self._fill(leadership)
+            self._dispatcher.check_for_overdue()
+            self._start_due_attempts(leadership)
             if not self._busy and not leadership.opening:
                 await self.absences.make_round(pause_s=0)
                 return
@@ -231,7 +241,7 @@ class CleanupExecutor:
                 await asyncio.sleep(BUSY_POLL_S)
 
     async def stop(self) -> None:
-        """Stop leading, and wait until everything that ran has ended. Idempotent."""
+        """Stop leading, and wait up to `cancel_ms_max` for the cancelled tasks to finish. The call is idempotent."""
         if self._leadership is not None:
             self.stopped_leading(self._leadership.epoch)
         if self._ending:
@@ -241,8 +251,8 @@ class CleanupExecutor:
 
     # -- dispatch ---------------------------------------------------------------------------------------------
 
-    def _read_handlers(self) -> None:
-        """Take over the registry's handlers and their limits."""
+    def _update_handler_limits(self) -> None:
+        """Update the slots, rate limits and paces from the registry's current handlers."""
         found = {name: each for name in self._registry.names if (each := self._registry.find(name)) is not None}
         self._slots.set_handlers(
             {
@@ -258,35 +268,38 @@ class CleanupExecutor:
             for name, each in found.items()
             if each.built_in and each.settings.kind in ("file", "s3") and each.settings.slots_max is None
         }
-        self._wake()
+        self._wake_dispatch_loop()
 
-    async def _patrol(self, leadership: _Leadership) -> None:
+    async def _run_periodic_checks(self, leadership: _Leadership) -> None:
+        """Periodically speed up the backlog of handlers that are low on disk space, and check for missing workers."""
         while True:
             await asyncio.sleep(PATROL_EVERY_S)
             for handler, backlog in leadership.backlogs.items():
                 found = self._registry.find(handler)
                 if found and found.built_in and any(map(is_below_floor, found.handler.list_space())):
                     backlog.hurry(2 * PATROL_EVERY_S, self._monotonic_ns() / NS_PER_S)
-            if self._dispatcher.patrol():
-                self._wake()
+            if self._dispatcher.check_for_overdue():
+                self._wake_dispatch_loop()
 
-    async def _listen(self, leadership: _Leadership) -> None:
+    async def _wake_on_new_work(self, leadership: _Leadership) -> None:
+        """Wake the dispatch loop whenever a cleanup may have become claimable."""
         while True:
             if leadership.idle:
                 await asyncio.sleep(self._settings.idle_pause_ms / 1_000)
             await self._ledger.wait_for_work()
             leadership.wake.set()
 
-    async def _dispatch(self, leadership: _Leadership) -> None:
+    async def _run_dispatch_loop(self, leadership: _Leadership) -> None:
+        """Start attempts whenever the executor is woken, or a rate limit allows the next one."""
         while True:
             leadership.wake.clear()
-            self._fill(leadership)
+            self._start_due_attempts(leadership)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._rates.wait_s()):
                     await leadership.wake.wait()
 
-    def _fill(self, leadership: _Leadership) -> None:
-        """Start attempts in fair order while there are slots."""
+    def _start_due_attempts(self, leadership: _Leadership) -> None:
+        """Start as many attempts as the limits allow, in fair order."""
         leadership.idle = False
         if leadership.over or leadership.draining or not self._ledger.is_leading():
             return
@@ -295,18 +308,20 @@ class CleanupExecutor:
             return
         running = self.running
         waiting = self._ledger.waiting_counts()
-        before = self._plan_steps(leadership, waiting)
-        self._fill_workers(leadership)
+        before = self._throttle_backlogs(leadership, waiting)
+        self._start_worker_attempts(leadership)
         if waiting and self._slots.free:
-            self._fill_slots(leadership)
+            self._start_local_attempts(leadership)
             leadership.idle = self.running == running
         for handler, backlog in leadership.backlogs.items():
             if started := self._running[handler] - before[handler]:
                 backlog.began(waiting[handler] - started, self._monotonic_ns() / NS_PER_S)
-                asyncio.get_running_loop().call_later(STEP_S_MAX + BUSY_POLL_S, self._wake)
+                asyncio.get_running_loop().call_later(STEP_S_MAX + BUSY_POLL_S, self._wake_dispatch_loop)
 
-    def _plan_steps(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
-        """Bound the attempts of each handler that has a backlog. Return how many each of them runs so far."""
+    def _throttle_backlogs(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
+        """Set the limit on attempts for each handler that has a backlog. Return how many attempts each of them is
+        running.
+        """
         known = leadership.backlogs
         leadership.backlogs = {}
         self._running_max = {}
@@ -314,57 +329,65 @@ class CleanupExecutor:
         for handler, count in waiting.items():
             if count > SMALL_STEP:
                 backlog = leadership.backlogs[handler] = known.get(handler) or Backlog()
-                running[handler], now_s = self._running[handler], self._monotonic_ns() / NS_PER_S
-                step = backlog.step(count, self._count_since(handler, now_s - STEP_S_MAX), now_s)
+                running[handler] = self._running[handler]
+                now_s = self._monotonic_ns() / NS_PER_S
+                step = backlog.step(count, self._count_attempts_since(handler, now_s - STEP_S_MAX), now_s)
                 if self._ledger.has_callers():
                     self._running_max[handler] = min(running[handler] + step, SLOTS_MAX)
         return running
 
-    def _count_since(self, handler: str, since_s: float) -> int:
+    def _count_attempts_since(self, handler: str, since_s: float) -> int:
+        """Return how many of the handler's running attempts started after `since_s`."""
         latest = takewhile(lambda each: each.at_ns > since_s * NS_PER_S, reversed(self._started.values()))
         return sum(each.handler == handler for each in latest)
 
-    def _fill_slots(self, leadership: _Leadership) -> None:
+    def _start_local_attempts(self, leadership: _Leadership) -> None:
         now_s = self._monotonic_ns() / NS_PER_S
         batch_max = self._settings.file_attempts_max
         ahead = Counter({handler: pace.ahead(batch_max, now_s) for handler, pace in self._paces.items()})
 
-        def waiting(handler: str) -> Iterator[Resource]:
+        def iter_startable(handler: str) -> Iterator[Resource]:
             has_room = partial(self._slots.has_room, handler, ahead[handler])
-            return self._choose(handler, self._ledger.waiting(handler), has_room)
+            return self._pick_resources(handler, self._ledger.waiting(handler), has_room)
 
-        # Even a quick handler needs a free slot to go on. So the parts of a split batch start together again.
-        handlers = (each for each in self._registry.names if self._slots.has_slot(each) and self._may_begin(each))
-        for resource in in_turn(map(waiting, self._turns.handlers(handlers))):
+        # Even a handler with extra attempts needs a free slot to start more. This lets the parts of a batch that was
+        # split start together again.
+        handlers = (
+            each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
+        )
+        for resource in in_turn(map(iter_startable, self._turns.handlers(handlers))):
             assert resource.cleanup is not None, "a due resource has a cleanup"
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)
             assert registered is not None, "only registered handlers are asked for"
             if self._slots.take(handler, ahead[handler]):
-                self._start(leadership, resource, registered, partial(self._slots.give_back, handler))
+                self._start_attempt(leadership, resource, registered, partial(self._slots.give_back, handler))
 
-    def _fill_workers(self, leadership: _Leadership) -> None:
+    def _start_worker_attempts(self, leadership: _Leadership) -> None:
         for handler in self._ledger.waiting_counts():
             if (registered := self._registry.find(handler)) is not None:
-                for match in self._dispatcher.matches(registered, partial(self._choose, handler)):
-                    self._start(leadership, match.resource, match.registered, match.release)
+                for match in self._dispatcher.find_matches(registered, partial(self._pick_resources, handler)):
+                    self._start_attempt(leadership, match.resource, match.registered, match.release)
 
-    def _choose(
+    def _pick_resources(
         self, handler: str, waiting: Mapping[str, Iterator[Resource]], has_room: Callable[[], bool]
     ) -> Iterator[Resource]:
         """Yield the waiting resources that are not busy, in fair order, while the handler may start more."""
-        found = self._turns.order(handler, waiting, lambda: has_room() and self._may_begin(handler))
+        found = self._turns.order(handler, waiting, lambda: has_room() and self._may_start_attempt(handler))
         return (each for each in found if (each.namespace, each.name) not in self._busy)
 
-    def _may_begin(self, handler: str) -> bool:
-        """An open breaker allows one trial, after all other attempts of the handler have ended."""
+    def _may_start_attempt(self, handler: str) -> bool:
+        """Return True if the handler is enabled, and its limits and circuit breaker allow another attempt now.
+
+        An open breaker allows one trial attempt, after all other attempts of the handler have ended.
+        """
         running = self._running[handler]
         if running >= self._running_max.get(handler, SLOTS_MAX) or (running and self._ledger.has_breaker(handler)):
             return False
         return self._registry.serves(handler) and self._rates.may(handler)
 
     def _log_unknown_handlers(self, leadership: _Leadership) -> None:
-        """Log and count, once each, the unregistered handlers that cleanups wait for."""
+        """Log and count each unregistered handler that cleanups are waiting for, once per term as leader."""
         found = self.unknown_handlers
         for handler in found.keys() - leadership.unknown_handlers:
             leadership.unknown_handlers.add(handler)
@@ -376,38 +399,43 @@ class CleanupExecutor:
                 remedy="register it on this node, or let a node lead that has it; no attempt is used up",
             )
 
-    def _start(
+    def _start_attempt(
         self, leadership: _Leadership, resource: Resource, registered: Registered, release: Callable[[], None]
     ) -> None:
-        """Start an attempt for which room was taken. `release` gives that back."""
+        """Start an attempt for which the caller has reserved a slot or a worker. `release` frees that when the attempt
+        ends.
+        """
         handler = registered.settings.name
         key = (resource.namespace, resource.name)
         self._rates.take(handler)
         self._busy.add(key)
         self._turns.began(handler, resource.namespace)
-        self._count(handler, 1)
+        self._adjust_running_count(handler, 1)
         attempt = Attempt(resource, registered, leadership.context)
         self._started[attempt] = _Started(key, handler, release, self._monotonic_ns())
         leadership.pipeline.start(attempt)
 
-    def _count(self, handler: str, change: int) -> None:
+    def _adjust_running_count(self, handler: str, change: int) -> None:
+        """Add `change` to the handler's number of running attempts, and schedule an update of its metric and
+        breaker.
+        """
         self._running[handler] += change
         if handler not in self._changed:
             self._changed.add(handler)
-            asyncio.get_running_loop().call_soon(self._after_batch, handler)
+            asyncio.get_running_loop().call_soon(self._update_metric_and_breaker, handler)
 
-    def _after_batch(self, handler: str) -> None:
+    def _update_metric_and_breaker(self, handler: str) -> None:
         self._changed.remove(handler)
         self._meter.slots_in_use(handler, self._running[handler])
         self._check_breaker(handler)
 
     # -- ends -------------------------------------------------------------------------------------------------
 
-    def _attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
+    def _on_attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
         key, handler, release, started_ns = self._started.pop(attempt)
         release()
         self._turns.ended(handler, key[0])
-        self._count(handler, -1)
+        self._adjust_running_count(handler, -1)
         if (pace := self._paces.get(handler)) and then is Next.CLEANED:
             now_ns = self._monotonic_ns()
             pace.finished(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
@@ -415,15 +443,15 @@ class CleanupExecutor:
             pace.failed()
         if then is Next.REST and not leadership.over:
             rest_s = self._settings.rest_ms / 1_000
-            self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._rested, key)
+            self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._end_retry_delay, key)
         else:
             self._busy.discard(key)
-        self._wake()
+        self._wake_dispatch_loop()
 
     def _check_breaker(self, handler: str) -> None:
         """Propose to open the handler's breaker if it fails too often."""
         if self._ledger.has_breaker(handler):
-            self._watch.forget(handler)  # or these failures would reopen the breaker after a successful trial
+            self._watch.forget(handler)  # otherwise old failures would reopen the breaker after a successful trial
             return
         leadership = self._leadership
         why = self._watch.verdict(handler)
@@ -452,17 +480,18 @@ class CleanupExecutor:
         finally:
             leadership.opening.discard(handler)
 
-    def _rested(self, key: ResourceKey) -> None:
+    def _end_retry_delay(self, key: ResourceKey) -> None:
+        """Allow new attempts for a resource whose delay before a retry has passed."""
         del self._resting[key]
         self._busy.discard(key)
-        self._wake()
+        self._wake_dispatch_loop()
 
-    def _wake(self) -> None:
+    def _wake_dispatch_loop(self) -> None:
         if self._leadership is not None:
             self._leadership.wake.set()
 
     def _fail_on_bug(self, task: asyncio.Task[None]) -> None:
-        """A batch or a loop that raised is a bug: stop everything, and let the node end."""
+        """If a background task raised an exception, which is a bug, cancel all cleanups and stop the node."""
         if not task.cancelled() and (error := task.exception()) is not None:
             if self._leadership is not None:
                 self.stopped_leading(self._leadership.epoch)

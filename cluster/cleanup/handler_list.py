@@ -1,4 +1,6 @@
-"""Describes the leader's handlers, their workers and what waits for them, for `ListHandlers` and the metrics."""
+"""Describes the leader's handlers, with their workers and waiting cleanups, for the `ListHandlers` RPC and the
+metrics.
+"""
 
 import heapq
 from collections.abc import Callable
@@ -17,7 +19,10 @@ ABSENT_HOSTS_MAX = 100
 
 @dataclass(frozen=True, slots=True)
 class HandlerList:
-    """Reads the executor's parts on its loop. `running` counts a handler's attempts."""
+    """Builds the status of the handlers from the executor's components. Use it on the executor's loop.
+
+    `running` returns the number of running attempts for a handler.
+    """
 
     ledger: Ledger
     registry: HandlerRegistry
@@ -26,62 +31,69 @@ class HandlerList:
     running: Callable[[str], int]
 
     def facts(self) -> tuple[HandlerFacts, ...]:
-        """Of each handler that is registered or that cleanups wait for, by name."""
-        return tuple(map(self._facts, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
+        """Return the status of each handler that is registered or has waiting cleanups, sorted by name."""
+        return tuple(map(self._handler_status, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
 
     def discarding(self) -> tuple[str, ...]:
-        """The handlers whose waits for a worker need no operator, by name."""
-        return tuple(sorted(filter(self.dispatcher.discards_unattended, self.registry.names)))
+        """Return the sorted names of the handlers whose cleanups are discarded automatically if no worker connects."""
+        return tuple(sorted(filter(self.dispatcher.discards_cleanups_without_worker, self.registry.names)))
 
     def response(self, host: str = "") -> cleanup_pb2.ListHandlersResponse:
+        """Build the `ListHandlers` response. With `host`, it lists only each handler's name and its workers on that
+        host.
+        """
         if host:
             found = ((name, self.roster.hosts(name).get(host, ())) for name in self.registry.names)
-            handlers = (cleanup_pb2.Handler(name=name, workers=map(_worker_message, each)) for name, each in found)
+            handlers = (cleanup_pb2.Handler(name=name, workers=map(_worker_to_proto, each)) for name, each in found)
             return cleanup_pb2.ListHandlersResponse(handlers=handlers)
-        return cleanup_pb2.ListHandlersResponse(handlers=map(self._message, self.facts()))
+        return cleanup_pb2.ListHandlersResponse(handlers=map(self._handler_to_proto, self.facts()))
 
-    def _facts(self, name: str) -> HandlerFacts:
+    def _handler_status(self, name: str) -> HandlerFacts:
         registered = self.registry.find(name)
         waiting = self.ledger.waiting_counts().get(name, 0)
         kind = "" if registered is None else registered.settings.kind
-        if self._worker_handler(name) is None:
+        if self._find_worker_handler(name) is None:
             return HandlerFacts(name=name, kind=kind, waiting=waiting)
         present = self.roster.hosts(name)
         wanted = self.ledger.waiting_by_host(name)
+        not_absent = {*present, ""}  # "" is the key for cleanups that name no host
         return HandlerFacts(
             name=name,
             kind=kind,
             waiting=waiting,
-            waiting_for_worker=self.dispatcher.waiting_for_worker(name),
+            waiting_for_worker=self.dispatcher.count_waiting_for_worker(name),
             worker_count=sum(map(len, present.values())),
-            absent_host_count=len(wanted) - sum(each in wanted for each in {*present, ""}),
+            absent_host_count=len(wanted) - sum(each in wanted for each in not_absent),
         )
 
-    def _message(self, facts: HandlerFacts) -> cleanup_pb2.Handler:
+    def _handler_to_proto(self, facts: HandlerFacts) -> cleanup_pb2.Handler:
         name = facts.name
-        handler = self._worker_handler(name)
+        handler = self._find_worker_handler(name)
         present = self.roster.hosts(name)
         workers = sorted((each for same in present.values() for each in same), key=lambda each: each.offer.name)
-        absent = (each for each in self.ledger.waiting_by_host(name).items() if each[0] and each[0] not in present)
+        waiting_by_host = self.ledger.waiting_by_host(name)
+        absent = ((host, count) for host, count in waiting_by_host.items() if host and host not in present)
         return cleanup_pb2.Handler(
             **asdict(facts),
             per_host=handler is not None and handler.per_host,
             disabled_because=self.registry.disabled.get(name, ""),
             breaker_open=self.ledger.has_breaker(name),
             running=self.running(name),
-            workers=map(_worker_message, workers),
+            workers=map(_worker_to_proto, workers),
             absent_hosts=[
                 cleanup_pb2.AbsentHost(host=host, waiting=waiting)
                 for host, waiting in heapq.nlargest(ABSENT_HOSTS_MAX, absent, key=lambda each: each[1])
             ],
         )
 
-    def _worker_handler(self, name: str) -> WorkerHandler | None:
+    def _find_worker_handler(self, name: str) -> WorkerHandler | None:
         registered = self.registry.find(name)
-        return registered.handler if registered is not None and isinstance(registered.handler, WorkerHandler) else None
+        if registered is not None and isinstance(registered.handler, WorkerHandler):
+            return registered.handler
+        return None
 
 
-def _worker_message(worker: Worker) -> cleanup_pb2.Worker:
+def _worker_to_proto(worker: Worker) -> cleanup_pb2.Worker:
     return cleanup_pb2.Worker(
         name=worker.offer.name,
         host=worker.offer.host,

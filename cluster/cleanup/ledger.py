@@ -1,7 +1,7 @@
-"""The executor's interface to the replicated machine.
+"""`Ledger`, the interface through which the cleanup executor reads the replicated state and proposes operations.
 
-The node implements `Ledger` with its commit queue and machine; tests use a bare machine or a fake. The queue batches
-claims and reports. Everything runs on the node's main loop, except `is_leading`.
+The node implements it with its commit queue and state machine; tests use a bare state machine or a fake. The queue
+batches claims and reports. Everything runs on the node's main loop, except `is_leading`.
 
 Must not know: how proposals are replicated, what a handler is.
 """
@@ -29,94 +29,118 @@ CleanupOperation = (
 
 
 class ProposalError(Exception):
-    """A proposal gave no outcomes. The subclasses' names serve as metric labels."""
+    """A proposal failed to return outcomes. The names of the subclasses are used as metric labels."""
 
 
 class NotProposedError(ProposalError):
-    """Nothing was applied, and nothing will be: no longer the leader, or the queue is full. May be tried again."""
+    """The proposal was not applied and never will be, because this node does not lead or its queue is full.
+
+    It is safe to retry.
+    """
 
 
 class ProposalUnknownError(ProposalError):
-    """The proposal was sealed and its outcome did not come in time. It may or may not be applied."""
+    """The proposal was sent to the log, but its outcome did not arrive in time. It may or may not be applied."""
 
 
 class Ledger(Protocol):
-    """The leader's view of the replicated machine, as the executor needs it."""
+    """The executor's access to the replicated state on the leader: queries about cleanups, and proposals."""
 
     def cluster_id(self) -> str:
-        """The cluster's id, which every leader knows."""
+        """Return the cluster's id, which is always set on a leader."""
 
     def founded_ms(self) -> int:
-        """When the cluster was founded, since 1970; 0: not known."""
+        """Return the Unix time at which the cluster was created, or 0 if it is not known."""
 
     def waiting_counts(self) -> Mapping[str, int]:
-        """How many cleanups wait for a claim, by handler, claimable or not. Does not scan them."""
+        """Return the number of due, unclaimed cleanups for each handler, including blocked ones. This needs no scan."""
 
     def waiting_by_host(self, handler: str) -> Mapping[str, int]:
-        """One of `waiting_counts` by `CleanupSpec.host`."""
+        """Return the number of the handler's due, unclaimed cleanups for each host (`CleanupSpec.host`)."""
 
     def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
-        """One of `waiting_by_host` by namespace."""
+        """Return the number of due, unclaimed cleanups of this handler and host in each namespace."""
 
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
-        """The claimable resources of a handler and a host by namespace, the longest due first.
+        """Return the claimable resources of a handler and a host, by namespace, with the longest overdue first.
 
-        The iterators are lazy, and valid only until the caller yields to the loop.
+        The iterators are lazy, and valid only until the caller yields to the event loop.
         """
 
     def has_breaker(self, handler: str) -> bool:
-        """Whether the handler's breaker is open. If so, `waiting` offers candidates for one trial."""
+        """Return True if the handler's circuit breaker is open.
+
+        `waiting` then offers candidates for one trial attempt.
+        """
 
     def features(self) -> Features:
-        """The features that the cluster uses. An operation or a field of another one must not be proposed."""
+        """Return the features that the cluster has enabled. Operations and fields of other features must not be
+        proposed.
+        """
 
     def readable(self) -> Features:
-        """The features that every member can read by now, even if the cluster has not used them yet."""
+        """Return the features that every member can read, even if the cluster has not enabled them yet."""
 
     def is_kept(self, target: str) -> bool:
-        """Whether the cluster remembers a keep of this target. If so, it cannot be claimed."""
+        """Return True if the cluster remembers that this target was kept. A kept target cannot be claimed."""
 
     def has_lost_keeps(self) -> bool:
-        """Whether an earlier cluster with the same id may have kept things: see `machine/reused_roots.py`."""
+        """Return True if an earlier cluster with the same id may have kept targets that this cluster has no record of.
+
+        See `machine/reused_roots.py`.
+        """
 
     def quiet_ms(self, resource: Resource) -> int | None:
-        """What its handler has to ask the store: see `machine/witnesses.py`."""
+        """Return how long the resource's target must have been unmodified before the handler may delete it.
+
+        0 means that the handler checks only for a lock, and None that it checks nothing. See `machine/witnesses.py`.
+        """
 
     def orphaned_for_ms(self, resource: Resource) -> int:
-        """How far back its handler has to look for a writer: see `machine/witnesses.py`."""
+        """Return the time since the last lease ended, if the handler must check for writes since then, and otherwise 0.
+
+        See `machine/witnesses.py`.
+        """
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
-        """How far its cleanup has come: see `machine/row_batches.py`."""
+        """Return how many batches of rows the resource's cleanup has used so far. See `machine/row_batches.py`."""
 
     def may_continue(self, key: ResourceKey, token: int) -> bool:
-        """Whether the claim `token` may commit a further batch of rows: no pause, hold or verdict has come since."""
+        """Return True if the claim `token` may delete another batch of rows.
+
+        It may not once a pause, a hold or an operator's decision has intervened.
+        """
 
     def resources(self, after: int, limit: int) -> Page[Resource]:
-        """The resources of all namespaces whose generation is above `after`, oldest first."""
+        """Return one page of the resources of all namespaces whose generation is above `after`, oldest first."""
 
     def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
-        """The hosts that are recorded as having no worker: see `machine/absent_hosts.py`."""
+        """Return the hosts that the cluster has recorded as having no worker. See `machine/absent_hosts.py`."""
 
     def may_discard(self, key: ResourceKey, absent_ms_max: int) -> bool:
-        """Whether the resource may be given up now, because its host has been absent for this long."""
+        """Return True if the resource's cleanup may be discarded, because its host has been absent for
+        `absent_ms_max`.
+        """
 
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
-        """Apply the operations in order, one outcome each, preferably in one batch.
+        """Replicate and apply the operations in order, preferably in one log entry, and return one outcome for each.
 
-        Answers within a bounded time. Raises `NotProposedError`, `ProposalUnknownError`.
+        The call returns within a bounded time. Raises `NotProposedError` or `ProposalUnknownError`.
         """
 
     def has_callers(self) -> bool:
-        """Whether somebody has just waited for a write. Heartbeats do not count, since they never pause."""
+        """Return True if a client has recently waited for a write. Heartbeats do not count, because they arrive all the
+        time.
+        """
 
     def is_leading(self) -> bool:
-        """Whether this node leads, as far as it can know. Cheap, and safe to call from any thread."""
+        """Return True if this node is the leader, as far as it can verify. The call is cheap and thread-safe."""
 
     async def wait_for_work(self) -> None:
-        """Return when a cleanup may have become claimable since this method last returned.
+        """Wait until a cleanup may have become claimable since this method last returned.
 
-        No wake-up between two calls is lost. Spurious returns are allowed, but must not be constant.
+        No wake-up between two calls is lost. The method may return spuriously, but must not do so constantly.
         """
 
     def clock_ms(self) -> int:
-        """Cluster time now, in milliseconds, for measuring lateness."""
+        """Return the current cluster time in milliseconds."""

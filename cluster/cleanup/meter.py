@@ -1,4 +1,4 @@
-"""The executor's interface to metrics.
+"""The interface through which the cleanup executor records its metrics.
 
 Must not know: Prometheus.
 """
@@ -8,7 +8,10 @@ from typing import Protocol
 
 
 class AttemptEnd(enum.Enum):
-    """The values of the metrics' label `result`: one for each `ReportResult`, under the same name, and `CANCELLED`."""
+    """How an attempt ended, as the value of the metric label `result`.
+
+    There is one member for each `ReportResult`, under the same name, plus `CANCELLED`.
+    """
 
     DONE = "done"
     ALREADY_GONE = "already_gone"
@@ -19,39 +22,45 @@ class AttemptEnd(enum.Enum):
     NOT_ATTEMPTED = "not_attempted"
     KEEP = "kept"
     CANCELLED = "cancelled"
-    """Leadership was lost, or the node is stopping: nothing was reported."""
+    """The attempt was cancelled without a report, because the node lost the leadership or is stopping."""
 
 
 class CleanupMeter(Protocol):
-    """The executor's metrics, implemented by `cluster.observe`. Methods must not block or raise.
+    """Records the executor's metrics. `cluster.observe` implements it. The methods must not block or raise.
 
-    Handler names come from the configuration, so their number is bounded. Only `handler_unknown` gets other names.
+    Handler names come from the configuration, so their number is bounded. Only `handler_unknown` receives other names.
     """
 
     def slots_in_use(self, handler: str, slots: int) -> None:
-        """A gauge: how many slots the handler's attempts occupy now."""
+        """Set the gauge for the number of attempts that the handler is running."""
         del handler, slots
 
     def claim_refused(self, handler: str, reason: str) -> None:
-        """A claim was proposed and refused, or not applied. `reason` is one of `outcomes.Reason`, or the error."""
+        """Count a claim that was refused or not applied. `reason` is an `outcomes.Reason`, or the name of the error."""
         del handler, reason
 
     def attempt_ended(self, handler: str, end: AttemptEnd, duration_s: float) -> None:
-        """A granted claim's attempt ended; `duration_s` counts from its handler's start."""
+        """Count the end of an attempt that had a claim. `duration_s` is the time since the claim was granted."""
         del handler, end, duration_s
 
     def reclaimed(self, handler: str, lateness_s: float) -> None:
-        """A cleanup was reported done: `lateness_s` after it, or this attempt of it, was due, in cluster time."""
+        """Count a completed cleanup.
+
+        `lateness_s` is the cluster time from when its last attempt was due to its report.
+        """
         del handler, lateness_s
 
     def report_lost(self, handler: str) -> None:
-        """An attempt's report was not confirmed before its claim ended, so the attempt will be repeated."""
+        """Count a report that was not confirmed before its claim expired. The attempt will be repeated."""
         del handler
 
     def handler_unknown(self, handler: str) -> None:
-        """Resources wait for a handler that this leader does not have. Once for each name and leadership."""
+        """Count a handler that cleanups need but this leader lacks.
+
+        It is called once per handler and term as leader.
+        """
         del handler
 
 
 class NullMeter(CleanupMeter):
-    """Counts nothing."""
+    """A meter that records nothing."""

@@ -1,19 +1,21 @@
-"""Moves attempts from due to reported in batches: observe, claim, clean, report.
+"""Runs cleanup attempts in batches through four steps: observe, claim, clean, report.
 
-The attempts of one handler and namespace that are ready for a step in the same turn of the loop take it as a batch, in
-one task. They share a proposal, a time limit and, if the handler can, a call. Nothing waits for company. An attempt
-leaves its batch as soon as its handler has answered, so one that hangs stays behind alone.
+The attempts of one handler and namespace that become ready for a step in the same iteration of the event loop form a
+batch, which runs in one task. They share one Raft proposal, one timeout and, if the handler supports it, one handler
+call. No attempt is delayed to fill a batch. An attempt leaves its batch as soon as its result arrives, so an attempt
+that hangs does not delay the others.
 
 Invariants:
 
-- Each attempt is in one batch at a time, and ends exactly once, also when its batch is cancelled.
-- The deadline counts from *proposing* the claim, on a local clock that counts suspend. The claim lasts `MARGIN_MS`
-  longer, and counts from its stamp, which is never earlier. So an attempt has stopped before the next leader may claim
-  (I1, I5, I8).
-- Leadership and deadline are checked before the handler starts, and before each effect (`CleanupCall.may_proceed`). A
-  report is not an effect, so a leader that briefly cannot prove its leadership still proposes it.
+- Each attempt is in one batch at a time, and ends exactly once, even if its batch is cancelled.
+- An attempt's deadline counts from *proposing* the claim, on a local clock that includes suspended time. The claim
+  lasts `MARGIN_MS` longer, and counts from the time of its log entry, which is never earlier. So an attempt has stopped
+  before the next leader may claim the cleanup (I1, I5, I8).
+- Leadership and the deadline are checked before the handler starts, and before each deletion
+  (`CleanupCall.may_proceed`). A report deletes nothing, so a leader that briefly cannot confirm its leadership still
+  proposes it.
 
-Must not know: what an answer or an outcome means (attempt.py), which resource comes next, how many attempts run.
+Must not know: what a result or an outcome means (attempt.py), which resource comes next, how many attempts run.
 """
 
 import asyncio
@@ -35,9 +37,9 @@ Step = Callable[[Batch], Coroutine[None, None, None]]
 
 
 class Pipeline:
-    """Runs on the executor's loop, for one leadership.
+    """Runs attempts through their steps during one term of this node as leader. Use it on the executor's loop.
 
-    `spawn` starts a task that is cancelled when the leadership ends. `on_end` is told of each attempt's end.
+    `spawn` starts a task that is cancelled when the leadership ends. `on_end` is called whenever an attempt ends.
     """
 
     def __init__(
@@ -53,78 +55,94 @@ class Pipeline:
         self._spawn = spawn
         self._on_end = on_end
         self._forming: dict[tuple[Step, object], Batch] = {}
-        """The batches whose tasks have not begun, by their step and `Attempt.line`."""
+        """The batches that still accept attempts because their task has not started, by step and
+        `Attempt.batch_key`.
+        """
         self._batches: dict[Attempt, Batch] = {}
-        """Where each attempt is."""
+        """The batch that each running attempt is currently in."""
 
     def start(self, attempt: Attempt) -> None:
-        self._pass_on(attempt, self._observe)
+        self._enqueue_for_step(attempt, self._observe)
 
     # -- the steps --------------------------------------------------------------------------------------------
 
     async def _observe(self, batch: Batch) -> None:
-        def observed(attempt: Attempt, result: object, error: BaseException | None) -> None:
-            if attempt.take_observation(result, error):
-                self._pass_on(attempt, self._claim)
-            else:
-                self._end(attempt, Next.REST)
+        """Let the handler observe each attempt's target, and move the attempts on to the claim step."""
 
-        asked: Batch = []
+        def on_observed(attempt: Attempt, result: object, error: BaseException | None) -> None:
+            if attempt.handle_observation(result, error):
+                self._enqueue_for_step(attempt, self._claim)
+            else:
+                self._end_attempt(attempt, Next.REST)
+
+        to_call: Batch = []
         for attempt in batch:
             if attempt.needs_observing():
-                asked.append(attempt)
+                to_call.append(attempt)
             else:
-                self._pass_on(attempt, self._claim)
-        ask = partial(observe_all, [each.handler for each in asked], [each.observed for each in asked])
-        await self._ask(asked, ask, self._context.settings.observe_timeout_ms / 1_000, observed)
+                self._enqueue_for_step(attempt, self._claim)
+        call_handler = partial(
+            observe_all, [each.handler for each in to_call], [each.observe_parameters for each in to_call]
+        )
+        await self._call_handler(to_call, call_handler, self._context.settings.observe_timeout_ms / 1_000, on_observed)
 
     async def _claim(self, batch: Batch) -> None:
         """Propose each attempt's claim, postponement or keep, and clean under the claims that are granted."""
         leads = self._context.leads()
         for attempt in batch:
-            if not (leads and attempt.has_its_stores()):
-                self._end(attempt, Next.REST)
-        if not (batch := [each for each in batch if each in self._batches]):
+            if not (leads and attempt.is_handler_unchanged()):
+                self._end_attempt(attempt, Next.REST)
+        batch = [each for each in batch if each in self._batches]
+        if not batch:
             return
         until_ns = self._context.monotonic_ns() + batch[0].timeout_ms * NS_PER_MS
         try:
             outcomes = await self._context.ledger.propose([each.operation for each in batch])
         except ProposalError as error:
             for attempt in batch:
-                attempt.not_claimed(type(error).__name__)
-                self._end(attempt, Next.REST)
+                attempt.record_failed_claim(type(error).__name__)
+                self._end_attempt(attempt, Next.REST)
             return
         claimed: Batch = []
         for attempt, outcome in zip(batch, outcomes, strict=True):
-            if (then := attempt.take_outcome(outcome, until_ns)) is None:
+            if (then := attempt.handle_claim_outcome(outcome, until_ns)) is None:
                 claimed.append(attempt)
             else:
-                self._end(attempt, then)
+                self._end_attempt(attempt, then)
         await self._clean(claimed, until_ns)
 
     async def _clean(self, batch: Batch, until_ns: int) -> None:
-        def cleaned(attempt: Attempt, result: object, error: BaseException | None) -> None:
-            attempt.take_result(result, error)
-            self._pass_on(attempt, self._report)
+        """Let the handler clean each claimed target before the deadline `until_ns`, and move the attempts on to
+        reporting.
+        """
+
+        def on_cleaned(attempt: Attempt, result: object, error: BaseException | None) -> None:
+            attempt.handle_clean_result(result, error)
+            self._enqueue_for_step(attempt, self._report)
 
         remaining_s = partial(self._remaining_s, until_ns)
         is_in_time = remaining_s() > 0 and self._context.leads()
-        asked: Batch = []
+        to_call: Batch = []
         for attempt in batch:
             if attempt.needs_cleaning(is_in_time=is_in_time):
-                asked.append(attempt)
+                to_call.append(attempt)
             else:
-                self._pass_on(attempt, self._report)
+                self._enqueue_for_step(attempt, self._report)
         ledger = self._context.ledger
         cluster_id = ledger.cluster_id()
         founded_ms = ledger.founded_ms()
         clock_ms = ledger.clock_ms()
-        nearest_kept = cache(self._nearest_kept)  # the targets of a batch often share their folder
-        calls = [each.call(cluster_id, founded_ms, clock_ms, remaining_s, nearest_kept) for each in asked]
-        await self._ask(asked, partial(clean_all, [each.handler for each in asked], calls), remaining_s(), cleaned)
+        nearest_kept = cache(self._find_nearest_kept_target)  # the targets of a batch often share their folder
+        calls = [each.build_call(cluster_id, founded_ms, clock_ms, remaining_s, nearest_kept) for each in to_call]
+        await self._call_handler(
+            to_call, partial(clean_all, [each.handler for each in to_call], calls), remaining_s(), on_cleaned
+        )
 
     async def _report(self, batch: Batch) -> None:
-        """Propose until the outcomes are known. An attempt gives up when its claim or the leadership ends."""
+        """Propose the attempts' reports, and retry until their outcomes are known.
+
+        An attempt gives up when its claim expires or the leadership ends.
+        """
         settings = self._context.settings
         backoff = Backoff(
             settings.report_retry_ms_min / 1_000, settings.report_retry_ms_max / 1_000, jitter=self._random
@@ -136,47 +154,52 @@ class Pipeline:
             delay_s = backoff.next_s()
             for attempt in batch:
                 if self._context.is_over() or self._remaining_s(attempt.report_until_ns) <= delay_s:
-                    self._end(attempt, attempt.take_receipt(None, 0))
-            if not (batch := [each for each in batch if each in self._batches]):
+                    self._end_attempt(attempt, attempt.handle_report_outcome(None, 0))
+            batch = [each for each in batch if each in self._batches]
+            if not batch:
                 return
             await asyncio.sleep(delay_s)
         clock_ms = self._context.ledger.clock_ms()
         for attempt, outcome in zip(batch, outcomes, strict=True):
-            self._end(attempt, attempt.take_receipt(outcome, clock_ms))
+            self._end_attempt(attempt, attempt.handle_report_outcome(outcome, clock_ms))
 
-    async def _ask(
+    async def _call_handler(
         self,
         batch: Sequence[Attempt],
-        ask: Callable[[OnAnswer], Awaitable[None]],
+        call_handler: Callable[[OnAnswer], Awaitable[None]],
         within_s: float,
-        take: Callable[[Attempt, object, BaseException | None], None],
+        on_result: Callable[[Attempt, object, BaseException | None], None],
     ) -> None:
-        """Give `take` one answer for each attempt: the handler's, or `TIMED_OUT`."""
+        """Call the handler for a batch with a timeout, and pass each attempt's result or error to `on_result` once.
+
+        An attempt that has no result after `within_s` gets the error `TIMED_OUT`.
+        """
         if not batch:
             return
         unanswered = dict(enumerate(batch))
         limit = asyncio.timeout(within_s)
 
-        def answer(position: int, result: object, error: BaseException | None) -> None:
+        def on_answer(position: int, result: object, error: BaseException | None) -> None:
             if error is None:
-                take(unanswered.pop(position), result, None)
+                on_result(unanswered.pop(position), result, None)
             elif isinstance(error, asyncio.CancelledError) and self._context.is_over():
-                self._end(unanswered.pop(position), Next.FREE)
+                self._end_attempt(unanswered.pop(position), Next.FREE)
             elif isinstance(error, asyncio.CancelledError | TimeoutError) and limit.expired():
-                take(unanswered.pop(position), None, TIMED_OUT)
+                on_result(unanswered.pop(position), None, TIMED_OUT)
             else:
-                take(unanswered.pop(position), None, error)
+                on_result(unanswered.pop(position), None, error)
 
         with contextlib.suppress(TimeoutError):
             async with limit:
-                await ask(answer)
+                await call_handler(on_answer)
         assert limit.expired() or not unanswered, "a handler answers every call"
         for attempt in unanswered.values():
-            take(attempt, None, TIMED_OUT)
+            on_result(attempt, None, TIMED_OUT)
 
-    def _nearest_kept(self, target: str) -> str:
+    def _find_nearest_kept_target(self, target: str) -> str:
+        """Return the target if it is kept, else the nearest kept target that contains it, else ""."""
         if self._context.ledger.has_lost_keeps():
-            return target  # any folder may have been kept
+            return target  # an earlier cluster's keeps are lost, so any folder may have been kept
         return next(filter(self._context.ledger.is_kept, (target, *containers(target))), "")
 
     def _remaining_s(self, until_ns: int) -> float:
@@ -184,29 +207,35 @@ class Pipeline:
 
     # -- between the steps ------------------------------------------------------------------------------------
 
-    def _pass_on(self, attempt: Attempt, step: Step) -> None:
-        if self._context.is_over():  # its handler has answered although it was cancelled
-            self._end(attempt, Next.FREE)
+    def _enqueue_for_step(self, attempt: Attempt, step: Step) -> None:
+        """Add the attempt to the batch that is forming for `step`, or start a new batch."""
+        if self._context.is_over():  # the leadership has ended, but the handler ignored its cancellation
+            self._end_attempt(attempt, Next.FREE)
             return
-        batch = self._forming.get(key := (step, attempt.line))
+        key = (step, attempt.batch_key)
+        batch = self._forming.get(key)
         if batch is None or len(batch) == BATCH_MAX:
             batch = self._forming[key] = []
-            self._spawn(self._take(key, batch)).add_done_callback(partial(self._end_the_rest, batch))
+            self._spawn(self._run_batch(key, batch)).add_done_callback(partial(self._end_remaining_attempts, batch))
         batch.append(attempt)
         self._batches[attempt] = batch
 
-    async def _take(self, key: tuple[Step, object], batch: Batch) -> None:
+    async def _run_batch(self, key: tuple[Step, object], batch: Batch) -> None:
+        """Close the batch to further attempts, and run its step."""
         if self._forming.get(key) is batch:
             del self._forming[key]
-        await key[0](batch)
+        step, _ = key
+        await step(batch)
 
-    def _end_the_rest(self, batch: Batch, _task: asyncio.Task[None]) -> None:
-        """A task that was cancelled leaves attempts behind."""
+    def _end_remaining_attempts(self, batch: Batch, _task: asyncio.Task[None]) -> None:
+        """End the attempts that are still in the batch when its task is done, which happens if the task was
+        cancelled.
+        """
         for attempt in batch:
             if self._batches.get(attempt) is batch:
-                self._end(attempt, Next.FREE)
+                self._end_attempt(attempt, Next.FREE)
 
-    def _end(self, attempt: Attempt, then: Next) -> None:
+    def _end_attempt(self, attempt: Attempt, then: Next) -> None:
         self._batches.pop(attempt, None)
         attempt.end()
         self._on_end(attempt, then)

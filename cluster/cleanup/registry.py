@@ -1,17 +1,17 @@
-"""The handlers that the operator registered, by the name that clients use.
+"""The registry of the handlers that the operator has configured, under the names that clients use.
 
-The registry makes built-in handlers and plug-ins from settings, starts and stops them, and derives canonical targets.
-It keeps looking at each handler's stores, and disables a handler that cannot run safely, cannot reach them, or sees
-other ones than the cluster has recorded. `change_to` is the one way to replace a running handler.
+The registry builds built-in handlers and plug-ins from the settings, starts and stops them, and derives canonical
+targets. It polls each handler's stores. It disables a handler that cannot run safely, cannot reach its stores, or has
+different stores than the cluster has recorded. `change_to` is the only way to replace a running handler.
 
 Invariants:
 
-- Handlers change all at once or not at all, and none that reaches its stores is replaced by one that does not.
-- A replaced handler is stopped after its last call.
-- The form of every target is checked, also that of a plug-in.
-- No handler keeps the node from serving, or another handler from starting. A disabled one stops only its cleanups.
+- A change of the handlers is atomic. A handler that reaches its stores is never replaced by one that does not.
+- A replaced handler is stopped after its last call has ended.
+- The format of every target is validated, even if a plug-in derived it.
+- No handler keeps the node from serving, or another handler from starting. Disabling one stops only its own cleanups.
 
-Must not know: claims, slots, how stores are compared, the machine beyond its records.
+Must not know: claims, slots, how stores are compared, the state machine beyond its records.
 """
 
 import asyncio
@@ -49,29 +49,33 @@ _log = structlog.get_logger(__name__)
 ENTRY_POINT_GROUP = "garbagetruck.handlers"
 
 HandlerFactory = Callable[[Mapping[str, object], str], Handler]
-"""Makes a handler from the operator's options and the name it is registered under.
+"""A function that builds a handler from the operator's options and the name under which it is registered.
 
-Called in every node's process, and by `config check`, so it performs no I/O. Raises `ValueError` for bad options; its
-text is shown to the operator.
+Every node calls it, and so does `config check`, so it must perform no I/O. It raises `ValueError` for invalid options,
+and the message is shown to the operator.
 """
 
 START_WAIT_S = 5.0
 """How long a starting node waits for its handlers. Slower ones continue in the background."""
 BEGIN_S_MAX = 30.0
-"""How long a handler's start, and its probe, may take before they count as failed."""
+"""The timeout for a handler's `start`, and separately for its `probe`."""
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 30.0
-"""The delay before a disabled handler is tried again doubles from the first of these to the second."""
+"""The longest delay between retries of a disabled handler. The delay starts at `RETRY_S_MIN` and doubles."""
 LOOK_EVERY_S = 2.0
+"""The interval at which each handler's stores are polled for their ids."""
 LOOK_S_MAX = 10.0
-"""How often a handler identifies its stores, and how long that may take."""
+"""The timeout for one poll of a handler's stores."""
 CANCEL_AGAIN_S = 1.0
-"""A driver may swallow a cancellation, or hang while it tidies up after one."""
+"""The interval at which `stop` repeats its cancellations. A driver may ignore one, or hang while it handles one."""
 STORE_TEXT_BYTES_MAX = 4_096
 NOT_STARTED = "it has not started yet"
 
 YIELDING_KINDS = ("worker", "kubernetes")
-"""An installed plug-in of such a name is used in place of the built-in kind: released versions had no such kind."""
+"""The built-in kinds that an installed plug-in of the same name overrides.
+
+Earlier releases lacked these kinds, so existing plug-ins may already use the names.
+"""
 
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]{0,31}")
 _NO_SEGMENTS = frozenset({"", ".", ".."})
@@ -79,7 +83,7 @@ _NOT_COMPARED = Comparison()
 
 
 class UnknownHandlerError(LookupError):
-    """No handler of this name is registered on this node. A refusal."""
+    """No handler of this name is registered on this node, so the request is refused."""
 
     def __init__(self, handler: str, known: Sequence[str]) -> None:
         super().__init__(f"no handler {handler!r} is registered; registered are {', '.join(known) or 'none'}")
@@ -88,7 +92,9 @@ class UnknownHandlerError(LookupError):
 
 
 class HandlerDisabledError(LookupError):
-    """The handler has not started on this node, so it derives no targets. Try another node, or try later."""
+    """The handler is not ready on this node, so it cannot derive targets. The caller should retry later or on another
+    node.
+    """
 
     def __init__(self, handler: str, reason: str) -> None:
         super().__init__(f"handler {handler!r} is disabled on this node: {reason}")
@@ -106,48 +112,55 @@ class HandlerFaultError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """A handler and what the operator set for it."""
+    """A handler together with its settings."""
 
     settings: HandlerSettings
     handler: Handler
     built_in: bool = False
     files: tuple[str, ...] = ()
-    """Its `watched_files`."""
+    """The files whose change triggers a reload of the handler, from its `watched_files`."""
 
-    def is_like(self, other: "Registered | None") -> bool:
-        """Whether the two differ at most in their limits. The order of options counts, as that of roots does."""
+    def has_same_options(self, other: "Registered | None") -> bool:
+        """Return True if `other` has the same kind and options, so that the two differ at most in their limits.
+
+        The order of the options counts, because the order of roots matters.
+        """
         if other is None or (self.settings.kind, self.built_in) != (other.settings.kind, other.built_in):
             return False
-        return self.settings.options == other.settings.options and repr(self.settings.options) == repr(
-            other.settings.options
-        )
+        options = self.settings.options
+        other_options = other.settings.options
+        return options == other_options and repr(options) == repr(other_options)
 
     def list_stores(self) -> Sequence[Store]:
         try:
             return self.handler.list_stores()
-        except Exception:  # noqa: BLE001 - plug-in code; its options count instead
+        except Exception:  # noqa: BLE001 - a plug-in may raise anything; its options then describe its store
             return ()
 
     def embargo_ms(self, parameters: Mapping[str, str], identity: str = "") -> int:
-        """How long after its claim an attempt may still delete a re-created target; 0 if it never can."""
+        """Return how long after its claim an attempt could still delete a re-created target, or 0 if it never could."""
         if self.settings.embargo_ms is not None:
             return self.settings.embargo_ms
         try:
-            return 0 if self.handler.fences(parameters) and not identity.startswith(UNFENCED) else EMBARGO_MS
-        except Exception:  # noqa: BLE001 - plug-in code; assume that it cannot fence
+            is_fenced = self.handler.fences(parameters) and not identity.startswith(UNFENCED)
+        except Exception:  # noqa: BLE001 - a plug-in may raise anything; assume that it cannot fence
             return EMBARGO_MS
+        return 0 if is_fenced else EMBARGO_MS
 
     def may_keep(self, parameters: Mapping[str, str]) -> bool | None:
-        """Whether the handler may raise `Keep`; None if it cannot answer, as for a statement that was removed."""
+        """Return whether the handler may raise `Keep` for these parameters.
+
+        Return None if the handler fails to answer, for example because the SQL statement was removed from its options.
+        """
         try:
             return self.handler.may_keep(parameters) is True
-        except Exception:  # noqa: BLE001 - plug-in code; an older one may use the name for something else
+        except Exception:  # noqa: BLE001 - an older plug-in may use the name `may_keep` for something else
             return None
 
 
 @dataclass(slots=True)
-class _Sight:
-    """What a started handler saw at its last successful look."""
+class _PolledStores:
+    """The latest result of polling a started handler's stores, and the event that triggers the next poll early."""
 
     listed: Sequence[Store] = ()
     stores: Stores = ()
@@ -155,39 +168,50 @@ class _Sight:
 
 
 class HandlerRegistry:
-    """All handlers of a process. Made without touching anything; `start` opens them, `stop` closes them."""
+    """All handlers of a process.
+
+    The constructor performs no I/O; `start` opens the handlers, and `stop` closes them.
+    """
 
     def __init__(self, handlers: Sequence[Registered]) -> None:
         self._handlers = {each.settings.name: each for each in handlers}
         assert len(self._handlers) == len(handlers), "settings come from tables, whose keys are unique"
         self._started: dict[int, Registered] = {}
-        """By the id of the handler, in the order of starting."""
-        self._sights: dict[int, _Sight] = {}
-        """By the id of a handler that has started."""
+        """The handlers that have started, keyed by `id(handler)`, in the order in which they started."""
+        self._polled_stores: dict[int, _PolledStores] = {}
+        """The polled stores of each started handler, keyed by `id(handler)`."""
         self._unreachable: dict[str, str] = {}
-        """Why a handler has not started, or cannot reach its stores."""
+        """The reason for each handler that has not started or cannot reach its stores, by handler name."""
         self._comparisons: Mapping[str, Comparison] = {}
         self._undecided: Container[str] = ()
         self._recorded: Container[str] = ()
         self._root_problems: Mapping[str, str] = {}
         self._disabled: dict[str, str] = {}
         self.are_roots_clear: Callable[[str], bool] | None = None
-        """Set by whoever compares the roots with the log. It reports through `take_root_problems`."""
+        """A callback that returns True if a handler's root folders were recently found safe to clean.
+
+        `RootWatch` provides it, and reports its problems through `take_root_problems`.
+        """
         self._starting = asyncio.Lock()
-        """Handlers start one at a time, because each compares its roots with the others'."""
+        """A lock that starts handlers one at a time, because each compares its roots with those of the others."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._start_tasks: dict[str, asyncio.Task[None]] = {}
-        """One for each handler that does not serve yet."""
-        self._looks: dict[str, asyncio.Task[None]] = {}
-        """One for each of the others."""
+        """The task that is trying to start each handler that is not ready yet, by handler name."""
+        self._poll_tasks: dict[str, asyncio.Task[None]] = {}
+        """The task that polls the stores of each handler that has started successfully, by handler name."""
         self.on_enabled: Callable[[], None] = lambda: None
-        """Called when a handler begins to serve, and after every change of the handlers."""
+        """A callback that runs when a handler becomes ready, and after every change of the handlers."""
         self.on_seen: Callable[[], None] = lambda: None
-        """Called when `sights` may have changed. Whoever compares them answers with `take_comparisons`."""
+        """A callback that runs when the handlers' stores may have changed.
+
+        It responds by calling `take_comparisons`.
+        """
         self.digest = digest_of((each.settings, self.stores_of(each)) for each in handlers)
-        """Equal on nodes of one version whose handlers have the same names and places."""
+        """A hash of the handlers' names and stores. It is equal on nodes of one version that have the same
+        configuration.
+        """
         self.problem = ""
-        """Why the latest change of the configuration was not taken. Set by whoever follows it."""
+        """Why the latest change of the configuration was not applied, or "". `HandlerReloader` sets it."""
         self.problem_reason: WarningReason | None = None
 
     @property
@@ -196,7 +220,7 @@ class HandlerRegistry:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names that clients may use, in the order of the configuration."""
+        """The handler names that clients may use, in the order of the configuration."""
         return tuple(self._handlers)
 
     def find(self, name: str) -> Registered | None:
@@ -204,97 +228,117 @@ class HandlerRegistry:
 
     @property
     def disabled(self) -> Mapping[str, str]:
-        """The handlers that clean nothing now, each with the reason. Their cleanups wait, and use up no attempt."""
+        """The disabled handlers, each with the reason. Their cleanups wait, and use up no attempts."""
         return self._disabled
 
     @property
     def disabled_reasons(self) -> Mapping[str, WarningReason]:
-        """The typed reason for each of `disabled`."""
+        """The `WarningReason` for each disabled handler."""
         return {name: reason_of(text) or WarningReason.HANDLER_DISABLED for name, text in self._disabled.items()}
 
     def serves(self, name: str) -> bool:
-        """Whether a cleanup of this handler may begin. One with new stores waits until other voters see them, too."""
+        """Return True if a cleanup of this handler may start now.
+
+        A handler with new stores must wait until other voters report the same stores.
+        """
         if name in self._disabled or name in self._undecided:
             return False
         return self.are_roots_clear is None or self.are_roots_clear(name)
 
     def check(self) -> list[tuple[str, str]]:
-        """The problems of each handler's environment, with its name, for `config check`. Changes nothing."""
-        return [(name, problem) for name, each in self._handlers.items() for problem in _check(each.handler)]
+        """Return (handler name, problem) for each problem in a handler's environment, for `config check`.
+
+        This changes nothing.
+        """
+        return [
+            (name, problem) for name, each in self._handlers.items() for problem in _check_environment(each.handler)
+        ]
 
     def canonical_target(self, name: str, parameters: Mapping[str, str]) -> str:
-        """What this cleanup would touch. The registry has been started.
+        """Return the target that this cleanup would delete, in the form that the cluster stores.
 
-        Raises `UnknownHandlerError`, `HandlerDisabledError`, `InvalidParametersError`, `HandlerFaultError`.
+        The registry must have been started. Raises `UnknownHandlerError`, `HandlerDisabledError`,
+        `InvalidParametersError` or `HandlerFaultError`.
         """
         registered = self._handlers.get(name)
         if registered is None:
             raise UnknownHandlerError(name, self.names)
         comparison = self._comparisons.get(name, _NOT_COMPARED)
         if comparison.is_refused:
-            raise InvalidParametersError("", comparison.problem, _second_name_remedy(registered.settings))
+            raise InvalidParametersError("", comparison.problem, _duplicate_handler_advice(registered.settings))
         if name in self._recorded:
-            self._check_sight(registered)
+            self._check_stores_are_current(registered)
         elif name in self._unreachable and not self._has_started(registered):
             raise HandlerDisabledError(name, self._unreachable[name])
         try:
             target = registered.handler.canonical_target(parameters)
         except InvalidParametersError:
             raise
-        except Exception as error:  # plug-in code: its failure must not look like a bug of the API
+        except Exception as error:  # a plug-in's failure must not look like a bug in the API
             raise HandlerFaultError(name, f"canonical_target raised {error!r}") from error
         if name in self._unreachable and comparison.needs_id(target):
             raise HandlerDisabledError(name, self._unreachable[name])
-        _check_form(name, registered.handler, target := comparison.spelled(target))
+        target = comparison.spelled(target)
+        _validate_target(name, registered.handler, target)
         return target
 
-    def _check_sight(self, registered: Registered) -> None:
-        """Raise unless the record tells how to spell a target. A built-in handler need not start for that."""
+    def _check_stores_are_current(self, registered: Registered) -> None:
+        """Raise `HandlerDisabledError` if the handler's stores have changed since the last poll, or are not known yet.
+
+        Targets cannot be converted to their stored form then. A built-in handler's stores are known before it starts.
+        """
         name = registered.settings.name
-        sight = self._sights.get(id(registered.handler))
-        if sight is None:
+        polled = self._polled_stores.get(id(registered.handler))
+        if polled is None:
             if not registered.built_in:
                 raise HandlerDisabledError(name, self._unreachable[name])
-        elif registered.list_stores() != sight.listed:
-            sight.look_again.set()
-            self._note(name, reason := "a store has changed just now")
+        elif registered.list_stores() != polled.listed:
+            polled.look_again.set()
+            reason = "a store has changed just now"
+            self._record_reachability(name, reason)
             raise HandlerDisabledError(name, reason)
 
     def search_spelling(self, text: str) -> str:
-        """A target or a file's path that somebody searches for, as the cluster spells it."""
+        """Convert a target or file path from a search request to the form in which the cluster stores targets."""
         if text.startswith(("/", "file:")):
             text = re.sub("//+", "/", text.replace("file://localhost/", "file:/", 1))
         scheme = "file:" if text.startswith("/") else ""
-        within = f"{scheme}{text}/"  # with the slash, a root's own path is respelled too
+        within = f"{scheme}{text}/"  # the trailing slash lets the path of a root itself match the root's prefix
         found = (each.spelled(within).removeprefix(scheme)[:-1] for each in self._comparisons.values())
         return next((each for each in found if each != text), text)
 
     def own_spelling(self, name: str, target: str) -> str:
-        """A committed target as the handler derives it. The two differ after a store has moved."""
+        """Convert a stored target to the form that the handler derives now. The two differ after a store has moved."""
         return self._comparisons.get(name, _NOT_COMPARED).own(target)
 
     def own_target(self, cleanup: CleanupSpec) -> str:
-        """As `own_spelling`. Where two stores share a spelling, the parameters tell which one is meant."""
+        """Return the cleanup's target in the form that the handler derives now, which differs after a store has moved.
+
+        If two stores share the stored prefix, the cleanup's parameters decide which store is meant.
+        """
         comparison = self._comparisons.get(cleanup.handler, _NOT_COMPARED)
         if comparison.is_ambiguous(cleanup.target):
-            with suppress(Exception):  # plug-in code; the handler compares the target that it is given
+            with suppress(Exception):  # a plug-in may raise; the handler checks the fallback target before it deletes
                 derived = self._handlers[cleanup.handler].handler.canonical_target(dict(cleanup.parameters))
                 if comparison.spelled(derived) == cleanup.target:
                     return derived
         return self.own_spelling(cleanup.handler, cleanup.target)
 
     def complete(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
-        """The cleanup as the machine keeps it. Raises as `canonical_target` does."""
+        """Return the cleanup with its canonical target, as the state machine stores it.
+
+        Raises like `canonical_target`.
+        """
         target = self.canonical_target(name, parameters)
         return CleanupSpec(name, tuple(sorted(parameters.items())), target)
 
     def may_keep(self, name: str, parameters: Mapping[str, str]) -> bool:
-        """Whether this cleanup may keep its whole resource. False if the handler is unknown, or cannot answer."""
+        """Return True if this cleanup may keep its whole resource. Return False if the handler is unknown or fails."""
         registered = self._handlers.get(name)
         return registered is not None and registered.may_keep(parameters) is True
 
     async def start(self) -> None:
-        """Start all handlers in order. Return when each serves or is disabled, or after `START_WAIT_S`."""
+        """Start all handlers in order. Return when each is ready or disabled, or after `START_WAIT_S`."""
         for name in self._handlers:
             self._start_in_background(name)
         if self._start_tasks:
@@ -302,8 +346,8 @@ class HandlerRegistry:
 
     def _start_in_background(self, name: str, backoff: Backoff | None = None) -> None:
         if backoff is None:
-            self._note(name, NOT_STARTED)
-        self._start_tasks[name] = self._spawn(self._serve(self._handlers[name], backoff))
+            self._record_reachability(name, NOT_STARTED)
+        self._start_tasks[name] = self._spawn(self._start_or_retry(self._handlers[name], backoff))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
@@ -311,33 +355,39 @@ class HandlerRegistry:
         task.add_done_callback(self._tasks.pop)
         return task
 
-    async def _serve(self, registered: Registered, backoff: Backoff | None) -> None:
-        """Begin with the handler. If that fails, disable it and try again later. The first try has no `backoff`."""
+    async def _start_or_retry(self, registered: Registered, backoff: Backoff | None) -> None:
+        """Start the handler, and then poll its stores in the background. If it fails, disable it and schedule a retry.
+
+        `backoff` is None on the first try.
+        """
         name = registered.settings.name
         if backoff is not None:
             await asyncio.sleep(backoff.next_s())
-        self._note(name, reason := await self._begin(registered))
+        reason = await self._start_and_check(registered)
+        self._record_reachability(name, reason)
         if reason:
             self._start_in_background(name, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX))
         else:
             del self._start_tasks[name]
-            self._looks[name] = self._spawn(self._keep_looking(registered))
+            self._poll_tasks[name] = self._spawn(self._poll_stores_forever(registered))
 
-    async def _begin(self, registered: Registered) -> str:
-        """Start the handler if needed, probe it, and look at its stores. Returns why it cannot serve, or else ""."""
+    async def _start_and_check(self, registered: Registered) -> str:
+        """Start the handler if needed, probe it, and poll its stores once. Return the reason for a failure, or ""."""
 
         async def start_and_probe() -> None:
             if not self._has_started(registered):
                 async with self._starting, asyncio.timeout(BEGIN_S_MAX):
                     await registered.handler.start()
                 self._started[id(registered.handler)] = registered
-                self._sights[id(registered.handler)] = _Sight()
-                self._see(registered, {})
+                self._polled_stores[id(registered.handler)] = _PolledStores()
+                self._cache_stores(registered, {})
                 self.on_seen()
             async with asyncio.timeout(BEGIN_S_MAX):
                 await registered.handler.probe()
 
-        return await _failure_of(start_and_probe(), "it took too long") or await self._look(registered)
+        return await _run_and_describe_failure(start_and_probe(), "it took too long") or await self._poll_stores(
+            registered
+        )
 
     def _has_started(self, registered: Registered) -> bool:
         return id(registered.handler) in self._started
@@ -349,101 +399,132 @@ class HandlerRegistry:
                 task.cancel()
             await asyncio.wait(self._tasks, timeout=CANCEL_AGAIN_S)
         for registered in reversed([*self._started.values()]):
-            await self._stop(registered)
+            await self._stop_handler(registered)
 
-    async def _stop(self, registered: Registered) -> None:
+    async def _stop_handler(self, registered: Registered) -> None:
         try:
             if self._started.pop(id(registered.handler), None) is not None:
-                del self._sights[id(registered.handler)]
+                del self._polled_stores[id(registered.handler)]
                 await registered.handler.stop()
-        except Exception:  # noqa: BLE001 - plug-in code, and the others must be stopped, too
+        except Exception:  # noqa: BLE001 - a plug-in may raise anything, and the other handlers must still stop
             _log.exception("handler_stop_failed", handler=registered.settings.name)
 
     # -- stores -----------------------------------------------------------------------------------------------
 
     @property
     def sights(self) -> Sights:
-        """Each handler's stores as it saw them last. Until its first look they have no ids."""
+        """Each handler's stores as of its latest poll, by handler name.
+
+        Before the first poll, the stores have no ids.
+        """
         return {name: self.stores_of(each) for name, each in self._handlers.items()}
 
     def stores_of(self, registered: Registered) -> Stores:
-        sight = self._sights.get(id(registered.handler))
-        return sight.stores if sight else describe(registered.settings, registered.list_stores(), {})
+        """Return the handler's stores as of its latest poll, or from its configuration if it has not started."""
+        polled = self._polled_stores.get(id(registered.handler))
+        return polled.stores if polled else describe(registered.settings, registered.list_stores(), {})
 
     def with_unlisted(self, sights: Sights) -> Sights:
-        """For grants: a handler whose stores have no prefix gets one whose `spelling` tells how its targets begin."""
+        """Return `sights` with a placeholder store for each handler whose stores have no target prefix.
 
-        def stand_in(name: str) -> Stores:
+        The placeholder's `spelling` is the start of all the handler's targets, so that grants can refer to them.
+        """
+
+        def placeholder_stores(name: str) -> Stores:
             handler = self._handlers[name].handler
             start = worker_prefix(name)[:-1] if isinstance(handler, WorkerHandler) else f"{handler.scheme}:"
             return (StoreRecord("", "", "", "", spelling=start),)
 
-        return {name: own if any(each.prefix for each in own) else stand_in(name) for name, own in sights.items()}
+        return {
+            name: own if any(each.prefix for each in own) else placeholder_stores(name) for name, own in sights.items()
+        }
 
     def stores_seen(self, name: str) -> Stores:
-        """The handler's stores as the cluster would record them; none while it cannot reach them, or use a root."""
-        if name in self._unreachable or name in self._root_problems or (registered := self.find(name)) is None:
+        """Return the handler's stores as the cluster would record them.
+
+        The result is empty while the handler cannot reach its stores, or one of its roots has a problem.
+        """
+        if name in self._unreachable or name in self._root_problems:
+            return ()
+        if (registered := self.find(name)) is None:
             return ()
         return self._comparisons.get(name, _NOT_COMPARED).stores or self.stores_of(registered)
 
     def is_recorded(self, name: str) -> bool:
+        """Return True if the cluster has recorded this handler's stores."""
         return name in self._recorded
 
     def look_again(self, name: str) -> None:
-        """Have the handler identify its stores now."""
-        if (registered := self._handlers.get(name)) and (sight := self._sights.get(id(registered.handler))):
-            sight.look_again.set()
+        """Trigger an immediate poll of the handler's stores."""
+        if (registered := self._handlers.get(name)) and (polled := self._polled_stores.get(id(registered.handler))):
+            polled.look_again.set()
 
     def take_comparisons(
         self, comparisons: Mapping[str, Comparison], undecided: Container[str], *, recorded: Container[str]
     ) -> None:
+        """Store how each handler's stores compare with the recorded ones, and disable the handlers whose stores differ.
+
+        `undecided` names the handlers whose new stores still need the agreement of other voters. `recorded` names those
+        whose stores the cluster has recorded.
+        """
         self._comparisons = comparisons
         self._undecided = undecided
         self._recorded = recorded
         self._update_disabled()
 
     def take_root_problems(self, problems: Mapping[str, str]) -> None:
+        """Store the problems of root folders, by handler name, and disable the handlers that have one."""
         if problems != self._root_problems:
             self._root_problems = problems
             self.on_seen()
             self._update_disabled()
 
-    async def _keep_looking(self, registered: Registered) -> None:
+    async def _poll_stores_forever(self, registered: Registered) -> None:
+        """Poll the handler's stores until cancelled, and record each change of them or of their reachability."""
         name = registered.settings.name
-        sight = self._sights[id(registered.handler)]
+        polled = self._polled_stores[id(registered.handler)]
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_EVERY_S):
-                    await sight.look_again.wait()
-            sight.look_again.clear()
-            before = sight.stores
-            reason = await self._look(registered)
-            if sight.stores != before or reason != self._unreachable.get(name, ""):
-                self._note(name, reason)
+                    await polled.look_again.wait()
+            polled.look_again.clear()
+            before = polled.stores
+            reason = await self._poll_stores(registered)
+            if polled.stores != before or reason != self._unreachable.get(name, ""):
+                self._record_reachability(name, reason)
 
-    async def _look(self, registered: Registered) -> str:
-        async def look() -> None:
+    async def _poll_stores(self, registered: Registered) -> str:
+        """Query the handler for the ids of its stores, and update the stores.
+
+        Return the reason for a failure, or "".
+        """
+
+        async def identify_stores() -> None:
             ids = {each.name: each.id for each in self.stores_of(registered)}
             try:
                 async with asyncio.timeout(LOOK_S_MAX):
                     ids = dict(await registered.handler.identify_stores())
             finally:
-                self._see(registered, ids)
+                self._cache_stores(registered, ids)
 
-        return await _failure_of(look(), f"its store has not answered for {LOOK_S_MAX:.0f} s")
+        return await _run_and_describe_failure(identify_stores(), f"its store has not answered for {LOOK_S_MAX:.0f} s")
 
-    def _see(self, registered: Registered, ids: Mapping[str, str]) -> None:
+    def _cache_stores(self, registered: Registered, ids: Mapping[str, str]) -> None:
+        """Cache the handler's current stores with these ids.
+
+        Raise `ValueError` if a store's description is too long.
+        """
         listed = registered.list_stores()
         stores = describe(registered.settings, listed, ids)
         for text in (text for each in stores for text in (each.name, each.place, each.prefix, each.id)):
             if len(text.encode()) > STORE_TEXT_BYTES_MAX:
                 raise ValueError(f"it describes a store with more than {STORE_TEXT_BYTES_MAX} bytes")
-        if sight := self._sights.get(id(registered.handler)):
-            sight.listed = listed
-            sight.stores = stores
+        if polled := self._polled_stores.get(id(registered.handler)):
+            polled.listed = listed
+            polled.stores = stores
 
-    def _note(self, name: str, unreachable: str) -> None:
-        """A handler's start or look has ended. `unreachable` says why it failed."""
+    def _record_reachability(self, name: str, unreachable: str) -> None:
+        """Record the result of starting or polling a handler. `unreachable` is the reason for a failure, or ""."""
         self._unreachable.pop(name, None)
         if unreachable:
             self._unreachable[name] = unreachable
@@ -451,6 +532,7 @@ class HandlerRegistry:
         self._update_disabled()
 
     def _update_disabled(self) -> None:
+        """Recompute which handlers are disabled, and log each change."""
         differing = {name: each.problem for name, each in self._comparisons.items() if each.problem}
         before = self._disabled
         self._disabled = {**self._root_problems, **differing, **self._unreachable}
@@ -469,45 +551,58 @@ class HandlerRegistry:
     async def change_to(
         self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]], *, renew: Collection[str] = ()
     ) -> None:
-        """Take the handlers of `wanted`, which has not been started. One change runs at a time.
+        """Replace the running handlers with those of `wanted`, which must not have been started. Run one change at a
+        time.
 
-        A handler whose options are the same keeps its instance, unless it is to `renew`. `check` is awaited when the
-        successors have started, right before the exchange, and raises if the change must not be made. Raises that, or
-        `HandlerSettingsError` if a handler would work worse than before; nothing has changed then.
+        A handler with unchanged options keeps its instance, unless `renew` names it. `check` is awaited after the new
+        instances have started, right before the swap, and can raise to cancel the change.
+
+        Raises the error from `check`, or `HandlerSettingsError` if a new instance would work worse than the old one.
+        Nothing has changed in either case.
         """
-        renewed = self._to_renew(wanted, renew)
+        renewed = self._find_handlers_to_recreate(wanted, renew)
         successors = [each for name, each in renewed.items() if name in self._handlers]
         try:
-            reasons = {each.settings.name: await self._begin(each) for each in successors}
+            reasons = {each.settings.name: await self._start_and_check(each) for each in successors}
             for each in successors:
                 self._check_successor(each, reasons[each.settings.name])
             await check()
         except BaseException:
             for each in successors:
-                _ = self._spawn(self._stop(each))
+                _ = self._spawn(self._stop_handler(each))
             raise
-        self._exchange(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
+        self._swap_handlers(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
 
-    def _to_renew(self, wanted: "HandlerRegistry", renew: Collection[str]) -> dict[str, Registered]:
-        """The handlers that need a new instance. `file` handlers share a table of roots: all of them, or none."""
-        same = {each.settings.name for each in wanted.handlers if each.is_like(self.find(each.settings.name))}
+    def _find_handlers_to_recreate(self, wanted: "HandlerRegistry", renew: Collection[str]) -> dict[str, Registered]:
+        """Return the handlers of `wanted` that need a new instance, by name.
+
+        All `file` handlers share one table of roots, so they are all recreated if any of them changes.
+        """
+        same = {each.settings.name for each in wanted.handlers if each.has_same_options(self.find(each.settings.name))}
         same -= {*renew}
         changed = (each.settings for each in (*self.handlers, *wanted.handlers) if each.settings.name not in same)
-        together = {"file"} & {each.kind for each in changed}
+        has_file_change = any(each.kind == "file" for each in changed)
         return {
             each.settings.name: each
             for each in wanted.handlers
-            if each.settings.name not in same or each.settings.kind in together
+            if each.settings.name not in same or (has_file_change and each.settings.kind == "file")
         }
 
     def _check_successor(self, new: Registered, reason: str) -> None:
+        """Raise `HandlerSettingsError` if the new instance failed with `reason`, and the old one works better."""
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
             problem = with_reason(f"it cannot serve: {reason}", reason_of(reason))
             raise HandlerSettingsError(name, "", problem, "correct that; it is tried again")
 
-    def _exchange(self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]) -> None:
+    def _swap_handlers(
+        self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]
+    ) -> None:
+        """Switch to the handlers of `wanted`, and retire the replaced ones in the background.
+
+        `renewed` holds the new instances, and `serving` names those of them that have already started successfully.
+        """
         before = self._handlers
         self._handlers = {
             name: renewed.get(name) or replace(before[name], settings=each.settings)
@@ -517,13 +612,14 @@ class HandlerRegistry:
         for name, old in before.items():
             if name in renewed or name not in self._handlers:
                 self._unreachable.pop(name, None)
-                if (task := self._start_tasks.pop(name, None) or self._looks.pop(name, None)) is not None:
+                task = self._start_tasks.pop(name, None) or self._poll_tasks.pop(name, None)
+                if task is not None:
                     task.cancel()
-                _ = self._spawn(self._retire(old, renewed.get(name), task))
+                _ = self._spawn(self._retire_handler(old, renewed.get(name), task))
         self._unreachable |= {name: NOT_STARTED for name in renewed if name not in serving}
         for name, each in renewed.items():
             if name in serving:
-                self._looks[name] = self._spawn(self._keep_looking(each))
+                self._poll_tasks[name] = self._spawn(self._poll_stores_forever(each))
             else:
                 self._start_in_background(name)
         self.on_seen()
@@ -538,28 +634,37 @@ class HandlerRegistry:
             digest=self.digest,
         )
 
-    async def _retire(self, old: Registered, successor: Registered | None, task: asyncio.Task[None] | None) -> None:
+    async def _retire_handler(
+        self, old: Registered, successor: Registered | None, task: asyncio.Task[None] | None
+    ) -> None:
+        """Stop a replaced or removed handler, once its background `task` and its running calls have ended."""
         if task is not None:
             await asyncio.wait([task])
         await retire(old.handler, None if successor is None else successor.handler)
-        await self._stop(old)
+        await self._stop_handler(old)
 
 
-def _second_name_remedy(settings: HandlerSettings) -> str:
+def _duplicate_handler_advice(settings: HandlerSettings) -> str:
+    """Return the advice for a handler that is configured for a store that another handler already uses."""
     instead = SHARE_THE_NAME if settings.kind == "sql" else "use the first"
     return f"a second name would hide its keeps; {instead}, or run `garbagetruck handler accept {settings.name}`"
 
 
-async def _failure_of(work: Awaitable[None], too_long: str) -> str:
-    """Why a handler's coroutine failed, or else ""."""
+async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str) -> str:
+    """Await a handler's coroutine, and return its error message, or "" if it succeeds.
+
+    `timeout_message` is the message for a timeout that has no message of its own.
+    """
     reason = ""
     try:
         await work
-    except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to serve
-        text = str(error) or (too_long if isinstance(error, TimeoutError) else repr(error))
+    except Exception as error:  # noqa: BLE001 - a failing plug-in must not affect the other handlers
+        text = str(error)
+        if not text:
+            text = timeout_message if isinstance(error, TimeoutError) else repr(error)
         reason = with_reason(shortened(text, ERROR_CHARACTERS_MAX), reason_of(error))
     if (task := asyncio.current_task()) is not None and task.cancelling():
-        raise asyncio.CancelledError  # the handler has swallowed it
+        raise asyncio.CancelledError  # this task was cancelled, but the handler suppressed the exception
     return reason
 
 
@@ -572,15 +677,17 @@ def build_registry(
     markers: Markers | None = None,
     faults: list[HandlerSettingsError] | None = None,
 ) -> HandlerRegistry:
-    """Make all handlers. One that cannot be made raises `HandlerSettingsError`, or adds that to `faults` if given.
+    """Build all handlers from their settings, and return their registry.
 
-    `find_factory` looks up plug-ins, by default among the installed entry points. With `make_thread` each plug-in runs
-    on a thread and loop of its own, otherwise on the caller's loop. `markers` identifies the roots of `file` handlers.
+    A handler that cannot be built raises `HandlerSettingsError`, unless `faults` is given to collect such errors.
+    `find_factory` looks up plug-ins, by default among the installed entry points. With `make_thread`, each plug-in runs
+    on its own thread and event loop, and otherwise on the caller's loop. `markers` identifies the roots of `file`
+    handlers.
     """
     built_in: dict[str, HandlerFactory] = {
         "file": file_handlers(run_blocking, markers),
         "grpc": grpc_handlers(run_blocking),
-        "http": _http_handlers(run_blocking),
+        "http": _lazy_http_factory(run_blocking),
         "kubernetes": kubernetes_handlers(run_blocking),
         "s3": s3_handler,
         "sql": sql_handlers(run_blocking),
@@ -590,14 +697,17 @@ def build_registry(
     made: list[Registered] = []
     for each in settings:
         try:
-            factory = _factory_of(each, built_in, look_up)
-            handler, is_built_in = _make(each, factory), factory is built_in.get(each.kind)
+            factory = _find_factory(each, built_in, look_up)
+            handler = _build_handler(each, factory)
+            is_built_in = factory is built_in.get(each.kind)
             if not is_built_in and make_thread is not None:
                 handler = OnOwnLoop(handler, each.name, make_thread)
             with _as_settings_error(each.name):
                 files = tuple(handler.watched_files())
-            is_worker = isinstance(handler, WorkerHandler)  # the executor knows it by its class
-            made.append(Registered(each, handler if is_worker else Retirable(handler), is_built_in, files))
+            # A worker handler is not wrapped, because the executor recognises it by its class.
+            if not isinstance(handler, WorkerHandler):
+                handler = Retirable(handler)
+            made.append(Registered(each, handler, is_built_in, files))
         except HandlerSettingsError as error:
             if faults is None:
                 raise
@@ -605,25 +715,25 @@ def build_registry(
     return HandlerRegistry(made)
 
 
-def _http_handlers(run_blocking: RunBlocking) -> HandlerFactory:
-    """Imports aiohttp only for a node that has such a handler: a test cluster starts that much sooner."""
+def _lazy_http_factory(run_blocking: RunBlocking) -> HandlerFactory:
+    """Return a factory for `http` handlers that imports aiohttp on first use, so that other nodes start faster."""
 
     @cache
-    def factory() -> HandlerFactory:
+    def load_factory() -> HandlerFactory:
         from garbagetruck.cluster.handlers.http import http_handlers
 
         return http_handlers(run_blocking)
 
-    return lambda options, name: factory()(options, name)  # noqa: PLW0108 - not called before it is needed
+    return lambda options, name: load_factory()(options, name)  # noqa: PLW0108 - the lambda defers the import
 
 
 def is_installed(kind: str) -> bool:
-    """Whether a distribution offers a plug-in under this name. Does not import it."""
+    """Return True if an installed package provides a handler plug-in of this kind. This does not import the plug-in."""
     return bool(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=kind))
 
 
 def installed_factory(kind: str) -> HandlerFactory | None:
-    """The factory that an installed distribution offers under this name, if one does. Imports it."""
+    """Import and return the factory of the installed handler plug-in of this kind, or return None if there is none."""
     found = tuple(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=kind))
     if not found:
         return None
@@ -635,12 +745,13 @@ def installed_factory(kind: str) -> HandlerFactory | None:
     return factory
 
 
-def _factory_of(
+def _find_factory(
     settings: HandlerSettings, built_in: Mapping[str, HandlerFactory], look_up: Callable[[str], HandlerFactory | None]
 ) -> HandlerFactory:
     kind = settings.kind
     with _as_settings_error(settings.name):
-        plug_in = look_up(kind) if kind not in built_in or kind in YIELDING_KINDS else None
+        may_be_plug_in = kind not in built_in or kind in YIELDING_KINDS
+        plug_in = look_up(kind) if may_be_plug_in else None
     factory = plug_in or built_in.get(kind)
     if factory is None:
         remedy = f"use one of {', '.join(built_in)}, or install a distribution that offers it"
@@ -650,16 +761,20 @@ def _factory_of(
 
 @contextmanager
 def _as_settings_error(name: str) -> Iterator[None]:
+    """Convert any exception in the `with` block to a `HandlerSettingsError` for the handler `name`."""
     try:
         yield
     except HandlerSettingsError:
         raise
-    except (Exception, SystemExit) as error:  # plug-in code, and its import
+    except (
+        Exception,
+        SystemExit,
+    ) as error:  # a plug-in may raise anything, or even exit, while it is imported or built
         remedy = "correct its options, or the distribution it comes from"
         raise HandlerSettingsError(name, "", f"it could not be made: {error}", remedy) from error
 
 
-def _make(settings: HandlerSettings, factory: HandlerFactory) -> Handler:
+def _build_handler(settings: HandlerSettings, factory: HandlerFactory) -> Handler:
     with _as_settings_error(settings.name):
         handler: object = factory(settings.revealed(), settings.name)
     if not isinstance(handler, Handler) or not _SCHEME.fullmatch(getattr(handler, "scheme", "")):
@@ -668,14 +783,15 @@ def _make(settings: HandlerSettings, factory: HandlerFactory) -> Handler:
     return handler
 
 
-def _check(handler: Handler) -> Sequence[str]:
+def _check_environment(handler: Handler) -> Sequence[str]:
     try:
         return handler.check()
-    except Exception as error:  # noqa: BLE001 - plug-in code, and the others are to be checked, too
+    except Exception as error:  # noqa: BLE001 - a plug-in may raise anything, and the others must still be checked
         return [f"its own check raised {error!r}"]
 
 
-def _check_form(name: str, handler: Handler, target: str) -> None:
+def _validate_target(name: str, handler: Handler, target: str) -> None:
+    """Raise an error if the target that a handler derived is malformed or too long."""
     scheme, separator, path = target.partition(":/")
     if scheme != handler.scheme or not separator:
         raise HandlerFaultError(name, f"its target {target!r} does not begin with {handler.scheme}:/")

@@ -1,14 +1,14 @@
-"""Takes a change of the handlers while the node runs: in the configuration, or in a secret, key or certificate.
+"""Reloads the handlers of a running node when its configuration, or a secret, key or certificate file, changes.
 
 Invariants:
 
-- A change is taken as a whole or not at all. Why it was not is logged once, and stays in the node's status. Even then
-  each handler follows its own files, so that no mistake elsewhere holds up a rotated credential.
-- A file is read only when it has stayed the same between two looks, and while it was read.
-- No change strands a cleanup that was acknowledged before the file changed, or sends it elsewhere (I1, I16). A store
-  that the cluster has recorded may change, because the node then cleans nothing there. For the rest, the resources are
-  searched after a linearizable read, right before the handlers are exchanged. An acquire that runs at the same time
-  may be missed, and counts as made after the change: no client knows which came first.
+- A change is applied completely or not at all. The reason for a rejection is logged once, and stays in the node's
+  status. Even then, each handler still reloads its own files, so a mistake elsewhere never blocks a rotated credential.
+- A file is used only if it was unchanged between two polls, and did not change while it was read.
+- No change makes a cleanup that was accepted earlier impossible to run, or redirects it to another target (I1, I16). A
+  store that the cluster has recorded may change, because the node then disables the handler. For other changes, all
+  resources are checked after a linearizable read, right before the handlers are swapped. A concurrent acquire may be
+  missed. It counts as made after the change, since no client can know which came first.
 
 Must not know: how stores are compared (`store_comparison`), how handlers start and stop (`cleanup.registry`).
 """
@@ -43,14 +43,16 @@ LOOK_EVERY_S = 0.5
 READ_TIMEOUT_S = 5.0
 RESOURCES_PER_SLICE = 250
 
-_TAKEN = ("handlers", "cleanup.handlers_file")
+_RELOADABLE_KEYS = ("handlers", "cleanup.handlers_file")
 _PUT_BACK = "put it back until no resource needs it, or restart the node to take it anyway"
 
 _log = structlog.get_logger(__name__)
 
 
 class InUseError(HandlerSettingsError):
-    """The change would strand or misdirect a recorded cleanup. It is not tried again until a file changes."""
+    """The new configuration would break or redirect an existing cleanup. The reload is not retried until a file
+    changes.
+    """
 
 
 class _ChangedMeanwhile(Exception):
@@ -58,7 +60,10 @@ class _ChangedMeanwhile(Exception):
 
 
 class HandlerReloader:
-    """Runs on the node's main loop. `make_registry` may block, and raises `HandlerSettingsError`."""
+    """Polls the configuration files, and applies changes to the handler registry. Runs on the node's main loop.
+
+    `make_registry` may block, and raises `HandlerSettingsError`.
+    """
 
     def __init__(
         self,
@@ -76,17 +81,23 @@ class HandlerReloader:
         self._gateway = gateway
         self._budget = budget
         self._run_blocking = run_blocking
-        self._not_taken: Sequence[str] = ()
-        """The other settings that differed when the file was last read."""
+        self._keys_needing_restart: Sequence[str] = ()
+        """The keys of the settings that have changed in the file, but need a restart to take effect."""
         self._versions: dict[str, FilesVersion] = {}
-        """Of each handler's own files, from before it read them."""
+        """The version of each handler's watched files, as of just before the handler read them."""
 
     async def note_files(self) -> None:
-        """Call it before the handlers start, so that no change is missed."""
-        self._versions = await self._run_blocking(partial(_versions_of, self._registry.handlers))
+        """Record the current versions of the handlers' files.
+
+        Call this before they start, so that no change is missed.
+        """
+        self._versions = await self._run_blocking(partial(_read_watched_file_versions, self._registry.handlers))
 
     async def run(self) -> None:
-        """Follow the files until cancelled. The first look reads them, since they may have changed during the start."""
+        """Poll the files and reload changes until cancelled.
+
+        The files are always read once at the beginning, because they may have changed while the node started.
+        """
         loop = asyncio.get_running_loop()
         before: object = None
         tried: object = None
@@ -94,68 +105,86 @@ class HandlerReloader:
         again_at_s = float("inf")
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
-            look = partial(_look, self._latest, self._registry.handlers)
-            found = await self._run_blocking(look)
-            if found == before and (found != tried or loop.time() >= again_at_s):
+            read_versions = partial(_read_file_versions, self._latest, self._registry.handlers)
+            found = await self._run_blocking(read_versions)
+            is_stable = found == before
+            if is_stable and (found != tried or loop.time() >= again_at_s):
                 if found != tried:
                     backoff.reset()
-                is_settled = await self._follow(look, found)
+                is_settled = await self._reload(read_versions, found)
                 tried = found
                 again_at_s = float("inf") if is_settled else loop.time() + backoff.next_s()
             before = found
 
-    async def _follow(self, look: Callable[[], object], found: object) -> bool:
-        """Take what has changed, or report why not. Returns False if another try may end differently."""
-        errors = [await self._take(self._read_configuration, look, found)] if self._at_start.files else []
-        if errors != [None]:
+    async def _reload(self, read_versions: Callable[[], object], found: object) -> bool:
+        """Apply the changes in the files, or report why that failed. Return False if the reload should be retried."""
+        errors: list[Exception | None] = []
+        if self._at_start.files:
+            errors.append(await self._try_apply(self._read_configuration, read_versions, found))
+        is_configuration_applied = errors == [None]
+        if not is_configuration_applied:
             names = self._registry.names
-            errors += [await self._take(partial(self._read_secrets, each), look, found, only=each) for each in names]
+            errors += [
+                await self._try_apply(partial(self._read_secrets, each), read_versions, found, only=each)
+                for each in names
+            ]
         failed = [each for each in errors if each is not None]
         if not any(isinstance(each, _ChangedMeanwhile) for each in failed):
-            self._report(failed[0] if failed else None)
+            self._report_reload_result(failed[0] if failed else None)
         return all(isinstance(each, InUseError) for each in failed)
 
-    async def _take(
+    async def _try_apply(
         self,
         read: Callable[[], Mapping[str, HandlerSettings]],
-        look: Callable[[], object],
+        read_versions: Callable[[], object],
         found: object,
         only: str = "",
     ) -> Exception | None:
-        """Take the handlers that `read` gives, and renew those whose own files have changed, or `only` one of them."""
+        """Switch to the handler settings that `read` returns. Return the error, or None on success.
+
+        Handlers whose watched files have changed are recreated too; `only` restricts that to one handler. The change is
+        abandoned if `read_versions` does not return the file versions `found` any more.
+        """
         registry = self._registry
         try:
-            versions = await self._run_blocking(partial(_versions_of, registry.handlers))
+            versions = await self._run_blocking(partial(_read_watched_file_versions, registry.handlers))
             renew = {name for name, each in versions.items() if each != self._versions.get(name) and only in ("", name)}
             handlers = await self._run_blocking(read)
-            have, want = [each.settings for each in registry.handlers], [*handlers.values()]
-            if not renew and have == want and repr(have) == repr(want):  # the order of roots counts, too
+            have = [each.settings for each in registry.handlers]
+            want = [*handlers.values()]
+            if not renew and have == want and repr(have) == repr(want):  # `repr` also compares the order of roots
                 return None
             settings = replace(self._at_start.settings, handlers=handlers)
             wanted = await self._run_blocking(partial(self._make_registry, settings))
-            versions = await self._run_blocking(partial(_versions_of, wanted.handlers))
-            if await self._run_blocking(look) != found:
+            versions = await self._run_blocking(partial(_read_watched_file_versions, wanted.handlers))
+            if await self._run_blocking(read_versions) != found:
                 return _ChangedMeanwhile()
             await registry.change_to(wanted, partial(self._check_resources, wanted), renew=renew)
-        except Exception as error:  # noqa: BLE001 - all nodes read the same file, and none may die of it
+        except Exception as error:  # noqa: BLE001 - all nodes read the same file, so a bad one must not crash them
             return error
-        self._versions = self._versions | {only: versions[only]} if only else versions
+        if only:
+            self._versions = self._versions | {only: versions[only]}
+        else:
+            self._versions = versions
         return None
 
     def _read_configuration(self) -> Mapping[str, HandlerSettings]:
-        """Blocks."""
+        """Read the configuration files again, and return the handlers' settings. Does blocking I/O."""
         self._latest = self._at_start.read_again()
-        self._note_other_settings()
+        self._warn_if_restart_needed()
         return self._latest.settings.handlers
 
     def _read_secrets(self, name: str) -> Mapping[str, HandlerSettings]:
-        """The running handlers, one of them with its secrets as they are now. Blocks."""
+        """Return the settings of the running handlers, with the secrets of the handler `name` read again. Does blocking
+        I/O.
+        """
         handlers = {each.settings.name: each.settings for each in self._registry.handlers}
         if (read_again := handlers[name].read_again) is not None:
             handlers[name] = replace(handlers[name], options=read_again())
         return handlers
 
-    def _report(self, error: Exception | None) -> None:
+    def _report_reload_result(self, error: Exception | None) -> None:
+        """Publish the result of a reload in the node's status, and log it if it differs from the previous result."""
         problem = "" if error is None else shortened(_problem_of(error), ERROR_CHARACTERS_MAX)
         if problem and problem != self._registry.problem:
             _log.error("handlers_not_taken", reason=problem, effect="the node keeps the handlers that it has")
@@ -164,16 +193,21 @@ class HandlerReloader:
         self._registry.problem = problem
         self._registry.problem_reason = None if error is None else _reason_for(error)
 
-    def _note_other_settings(self) -> None:
+    def _warn_if_restart_needed(self) -> None:
+        """Log a warning if settings have changed that only a restart can apply."""
         pairs = zip(self._at_start.shown(), self._latest.shown(), strict=True)
-        keys = [key for (key, was, _), (_, now, _) in pairs if was != now and key not in _TAKEN]
-        if keys and keys != self._not_taken:
+        keys = [key for (key, was, _), (_, now, _) in pairs if was != now and key not in _RELOADABLE_KEYS]
+        if keys and keys != self._keys_needing_restart:
             _log.warning("settings_not_taken", keys=keys, remedy="restart the node; only handlers change while it runs")
-        self._not_taken = keys
+        self._keys_needing_restart = keys
 
     async def _check_resources(self, wanted: HandlerRegistry) -> None:
-        """Raise `InUseError` unless every recorded cleanup stays as it is. Nothing is awaited after the last slice."""
-        changes = dict(_changes(self._registry, wanted))
+        """Raise `InUseError` if switching to `wanted` would break or redirect the cleanup of an existing resource.
+
+        Nothing is awaited after the last page of resources, so the caller can swap the handlers before the state
+        changes.
+        """
+        changes = dict(_find_risky_changes(self._registry, wanted))
         if not changes:
             return
         machine = (await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=READ_TIMEOUT_S)).machine
@@ -184,19 +218,22 @@ class HandlerReloader:
             for cleanup in (each for resource in page.items for each in resource.cleanups):
                 if cleanup.handler in changes:
                     _check_cleanup(cleanup, *changes[cleanup.handler])
-            if not (after := page.next_after):
+            after = page.next_after
+            if not after:
                 return
 
 
-def _look(loaded: LoadedSettings, running: Sequence[Registered]) -> object:
-    """The version of the configuration, of its secrets, and of the running handlers' files. Blocks."""
+def _read_file_versions(loaded: LoadedSettings, running: Sequence[Registered]) -> object:
+    """Return a value that changes whenever the configuration, a secret or a handler's watched file does. Does blocking
+    I/O.
+    """
     declared = (*loaded.settings.handlers.values(), *(each.settings for each in running))
     secrets = sorted({Path(file) for each in declared for file in each.secret_files()})
-    return version_of([*loaded.files, *secrets]), _versions_of(running)
+    return version_of([*loaded.files, *secrets]), _read_watched_file_versions(running)
 
 
-def _versions_of(handlers: Sequence[Registered]) -> dict[str, FilesVersion]:
-    """The version of the files that each handler reads by itself. Blocks."""
+def _read_watched_file_versions(handlers: Sequence[Registered]) -> dict[str, FilesVersion]:
+    """Return the version of each handler's watched files, by handler name. Does blocking I/O."""
     return {each.settings.name: version_of(map(Path, each.files)) for each in handlers}
 
 
@@ -217,36 +254,44 @@ def _reason_for(error: Exception) -> WarningReason:
 
 
 _Change = tuple[Registered, Registered | None, str]
-"""A handler, its successor, and how its stores differ."""
+"""(old handler, its replacement or None if it was removed, how their stores differ or "")."""
 
 
-def _changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> Iterator[tuple[str, _Change]]:
-    """The handlers that are removed, or whose change may matter to a cleanup and is not left to the record."""
+def _find_risky_changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> Iterator[tuple[str, _Change]]:
+    """Yield (name, change) for each handler whose removal or change could break existing cleanups.
+
+    A change to a recorded store is omitted, because the comparison of stores then disables the handler.
+    """
     for old in registry.handlers:
         name = old.settings.name
         if (new := wanted.find(name)) is None:
             yield name, (old, None, "")
-        elif not new.is_like(old):
+        elif not new.has_same_options(old):
             before = {each.name: structs.replace(each, id="") for each in registry.stores_of(old)}
             found = (difference(before[each.name], each) for each in registry.stores_of(new) if each.name in before)
             moved = next(filter(None, found), "")
-            has_other_options = repr(new.settings.options) != repr(old.settings.options)  # secrets do not show
-            if not registry.is_recorded(name) if moved else has_other_options:
+            if moved:
+                is_risky = not registry.is_recorded(name)
+            else:
+                # `repr` masks secrets, so a rotated secret does not count as a change.
+                is_risky = repr(new.settings.options) != repr(old.settings.options)
+            if is_risky:
                 yield name, (old, new, moved)
 
 
 def _check_cleanup(cleanup: CleanupSpec, old: Registered, new: Registered | None, moved: str) -> None:
+    """Raise `InUseError` if replacing the handler `old` with `new` would break or redirect this cleanup."""
     name = cleanup.handler
     if new is None:
         raise InUseError(name, "", "it was removed, and resources still name it", _PUT_BACK)
     if moved:
         raise InUseError(name, "", f"{moved}; resources name it, and its store is not recorded yet", _PUT_BACK)
-    if (target := _target(old, cleanup)) is not None and _target(new, cleanup) != target:
+    if (target := _derive_target_or_none(old, cleanup)) is not None and _derive_target_or_none(new, cleanup) != target:
         problem = "the cleanup of an existing resource needs an entry that was removed, or relies on the only entry"
         raise InUseError(name, "", problem, _PUT_BACK)
 
 
-def _target(registered: Registered, cleanup: CleanupSpec) -> str | None:
+def _derive_target_or_none(registered: Registered, cleanup: CleanupSpec) -> str | None:
     try:
         return registered.handler.canonical_target(dict(cleanup.parameters))
     except InvalidParametersError:

@@ -1,8 +1,8 @@
-"""Turns a handler's answers into the operations that enter the log. Everything here is pure.
+"""Pure functions that convert a handler's results into operations for the replicated log.
 
-A `CleanupResult` becomes a `ReportCleanup`, a `NotYet` a `PostponeCleanup`, and a `Keep` before the claim a
-`KeepCleanup`. The log lines, the metrics and the circuit breaker read the report, so they agree with the replicated
-state.
+A `CleanupResult` becomes a `ReportCleanup`, a `NotYet` becomes a `PostponeCleanup`, and a `Keep` before the claim
+becomes a `KeepCleanup`. The log lines, the metrics and the circuit breaker read the report, so they agree with the
+replicated state.
 
 Must not know: how an attempt runs, how an operation is proposed.
 """
@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.model import BYTES_MAX, ReportResult, Resource
 from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
-"""The longest delay that fits into a report. The machine applies a much lower bound."""
+"""The longest retry delay that a report can carry. The state machine applies a much lower limit."""
 _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
     {
         ReportResult.ALREADY_GONE: ReportResult.DONE,
@@ -31,23 +31,26 @@ _BEFORE_OUTCOMES: Mapping[ReportResult, ReportResult] = MappingProxyType(
 
 
 class Unanswered(Exception):
-    """Raised in place of a result: the work began, and no answer came in time. `str()` is the attempt's error."""
+    """A worker began a cleanup, but did not return a result in time. The message becomes the attempt's error."""
 
 
-def is_reportable(answer: object) -> TypeGuard[CleanupResult]:
-    """Whether a handler's answer is a valid result. Nothing has checked a plug-in's types before."""
+def is_valid_result(answer: object) -> TypeGuard[CleanupResult]:
+    """Return True if a handler returned a well-formed `CleanupResult`. A plug-in could return a value of any type."""
     return isinstance(answer, CleanupResult) and type(answer.verdict) is Verdict and isinstance(answer.error, str)
 
 
 def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched: bool = False) -> ReportCleanup:
-    """Report a result under the claim `token`. `untouched`: it is a failure from before `clean` was called."""
+    """Convert a handler's result into the report for the claim `token`.
+
+    Pass `untouched` for a failure that happened before `clean` was called, so that nothing was deleted.
+    """
     if result.verdict is Verdict.DONE:
-        until_ms = _milliseconds(result.trash_until_s)
-        return ReportCleanup(*key, token, ReportResult.DONE, _storable(result.error), trash_until_ms=until_ms)
+        until_ms = _to_milliseconds(result.trash_until_s)
+        return ReportCleanup(*key, token, ReportResult.DONE, _sanitize_text(result.error), trash_until_ms=until_ms)
     report = partial(ReportCleanup, *key, token)
-    error = _storable(result.error)
-    again_in_ms = _milliseconds(result.again_in_s)
-    # A plug-in may give any value as a flag. No node could decode a report that carried anything but a bool.
+    error = _sanitize_text(result.error)
+    again_in_ms = _to_milliseconds(result.again_in_s)
+    # A plug-in may set these flags to any value, but nodes can decode a report only if they are real booleans.
     of_target = bool(result.of_target)
     put_off = bool(result.put_off)
     untouched = untouched or result.untouched is True
@@ -66,73 +69,81 @@ def report_of(key: ResourceKey, token: int, result: CleanupResult, *, untouched:
             return report(ReportResult.FAILED_FOR_GOOD, error, of_target=of_target, untouched=untouched)
 
 
-def size_of(size_bytes: object) -> int | None:
-    """Check a handler's number of bytes. Anything else counts as unknown."""
+def valid_size_or_none(size_bytes: object) -> int | None:
+    """Return the size that a handler reported if it is an integer in the valid range, and otherwise None."""
     return size_bytes if type(size_bytes) is int and 0 <= size_bytes <= BYTES_MAX else None
 
 
-def not_attempted(key: ResourceKey, token: int, why: str) -> ReportCleanup:
-    """Report that the handler was not started under the claim `token`."""
-    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, _storable(why))
+def build_not_attempted_report(key: ResourceKey, token: int, why: str) -> ReportCleanup:
+    """Build the report that the handler was never started under the claim `token`."""
+    return ReportCleanup(*key, token, ReportResult.NOT_ATTEMPTED, _sanitize_text(why))
 
 
-def as_last(report: ReportCleanup, attempts_max: int) -> ReportCleanup:
-    """Make a failure final, because its handler's limit of attempts is reached."""
+def make_failure_permanent(report: ReportCleanup, attempts_max: int) -> ReportCleanup:
+    """Turn the report of a retryable failure into a permanent one, because the handler's `attempts_max` is reached."""
     note = f" (the last of {attempts_max} attempts that this handler is given)"
     error = report.error[: ERROR_CHARACTERS_MAX - len(note)] + note
     return replace(report, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
 
 
-def without_breaker(report: ReportCleanup) -> ReportCleanup:
-    """Keep a failure from counting for its handler's breaker."""
+def exempt_from_breaker(report: ReportCleanup) -> ReportCleanup:
+    """Mark a failure as specific to its target, so that it does not count towards the handler's circuit breaker."""
     return replace(report, of_target=True) if report.result is ReportResult.FAILED else report
 
 
-def before_outcomes(report: ReportCleanup) -> ReportCleanup:
-    """The closest report for a cluster in which some member cannot read a detailed one yet."""
+def downgrade_to_basic_report(report: ReportCleanup) -> ReportCleanup:
+    """Downgrade a report to the closest basic one, for a cluster in which some member cannot read detailed reports
+    yet.
+    """
     result = _BEFORE_OUTCOMES.get(report.result, report.result)
     return ReportCleanup(report.namespace, report.resource, report.token, result, report.error, detailed=False)
 
 
-def before_trash(report: ReportCleanup) -> ReportCleanup:
-    """Likewise, while some member cannot read of a trash. Only the leader's log line tells of it then."""
+def strip_trash_expiry(report: ReportCleanup) -> ReportCleanup:
+    """Remove the trash expiry from a report, for a cluster in which some member cannot read that field yet.
+
+    The expiry then appears only in the leader's log line.
+    """
     return replace(report, trash_until_ms=0)
 
 
-def postponement_of(resource: Resource, answer: NotYet) -> PostponeCleanup:
-    """Postpone the cleanup of the resource, at the revision that the handler observed."""
-    because = _storable(str(answer))
-    again_in_ms = _milliseconds(answer.again_in_s)
+def build_postponement(resource: Resource, answer: NotYet) -> PostponeCleanup:
+    """Build the operation that postpones the resource's cleanup, at the revision that the handler observed."""
+    because = _sanitize_text(str(answer))
+    again_in_ms = _to_milliseconds(answer.again_in_s)
     return PostponeCleanup(
         resource.namespace, resource.name, resource.generation, resource.revision, because, again_in_ms
     )
 
 
-def keep_of(resource: Resource, answer: Keep | None = None) -> KeepCleanup:
-    """Keep the whole resource as its handler answered, or without an answer pass over its current cleanup."""
-    because = "" if answer is None else _storable(str(answer))
+def build_keep_operation(resource: Resource, answer: Keep | None = None) -> KeepCleanup:
+    """Build the operation that keeps the whole resource if `answer` is given, and otherwise skips its current step."""
+    because = "" if answer is None else _sanitize_text(str(answer))
     return KeepCleanup(
         resource.namespace, resource.name, resource.generation, resource.revision, answer is not None, because
     )
 
 
-def keep_report_of(key: ResourceKey, token: int, answer: Keep) -> ReportCleanup:
-    """Report a `Keep` under the claim `token`."""
-    return ReportCleanup(*key, token, ReportResult.KEEP, _storable(str(answer)))
+def build_keep_report(key: ResourceKey, token: int, answer: Keep) -> ReportCleanup:
+    """Build the report that the handler raised `Keep` under the claim `token`."""
+    return ReportCleanup(*key, token, ReportResult.KEEP, _sanitize_text(str(answer)))
 
 
-def before_keeps(answer: Keep) -> str:
-    """Why a cleanup waits while some member cannot read a keep yet."""
+def describe_unsupported_keep(answer: Keep) -> str:
+    """Return the reason for postponing a cleanup whose handler raised `Keep` before every member supports keeps."""
     return f"its handler says to keep it, which needs feature level 8 on every member: {answer}"
 
 
-def _storable(text: str) -> str:
-    """Cut a handler's text, and escape surrogates, as in file names that are not UTF-8: the log cannot encode them."""
+def _sanitize_text(text: str) -> str:
+    """Truncate a handler's message, and escape its surrogates, which the log cannot encode.
+
+    Surrogates come from file names that are not UTF-8.
+    """
     return text.encode("utf-8", "backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
 
 
-def _milliseconds(span_s: float | None) -> int:
-    """Convert a handler's delay or time, rounding up. Anything but a positive number gives 0."""
+def _to_milliseconds(span_s: float | None) -> int:
+    """Convert seconds from a handler to milliseconds, rounding up. Return 0 for anything but a positive number."""
     if not isinstance(span_s, int | float) or math.isnan(span_s) or span_s <= 0:
         return 0
     return AGAIN_MS_MAX if span_s * 1_000 >= AGAIN_MS_MAX else math.ceil(span_s * 1_000)

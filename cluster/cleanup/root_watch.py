@@ -1,18 +1,24 @@
-"""Compares the log with what each root remembers of it, and stops the cleanups if a root knows more (I14, I18).
+"""Detects that the cluster has lost writes, through a progress file in each root folder, and then stops the cleanups.
+
+The leader regularly writes its position in the log (`Progress`) into each root of the `file` handlers. A file that
+shows writes which this cluster's log lacks is a *conflict* (I14, I18). That happens after a start from an older disk
+image, or if two incarnations of the cluster run. An *incarnation* lasts from the cluster's founding or a restore until
+the next restore.
 
 Invariants:
 
-- A cleanup begins only soon after this leader has read the `Progress` of all its handler's roots.
-- Only a leader judges, once a majority has confirmed it. So neither a lagging nor a deposed node raises an alarm.
+- A cleanup starts only shortly after this leader has read the progress file in every root of its handler.
+- Only a leader that a majority has confirmed declares a conflict, so a lagging or deposed node raises no false alarm.
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
-  operator removes the file from the root and from each copy of it.
-- A root that is ahead, or has passed to a later incarnation, shows that this log lacks writes. So every handler stops,
-  and none begins while this leader has yet to look at a root, unless that look hangs.
-- A root is read even if its handler cannot start, as when another root is missing. It is then written only if it
-  is recorded, or is this incarnation's already.
-- A root has one writer. Another incarnation takes it over only once that has stopped.
-- A file from before this cluster's founding is no conflict, but makes its root *reused* (`machine/reused_roots.py`).
-  The log records that before any cleanup begins. The root stays reused until an operator removes the file.
+  operator removes the progress file from the root and from each copy of the root.
+- A root that is ahead of the log, or belongs to a later incarnation, proves that the log lacks writes. So every handler
+  stops. For the same reason, no handler starts before this leader has checked every root, except a root that hangs.
+- A root is read even if its handler cannot start, as when another root is missing. It is then written only if the
+  cluster has recorded it, or if its file already belongs to this incarnation.
+- A root has one writer. Another incarnation takes the root over only after that writer has stopped.
+- A file from before this cluster's founding is not a conflict, but marks its root as *reused*
+  (`machine/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an operator
+  removes the file.
 
 Must not know: how the file is read and written (`handlers/file/progress.py`).
 """
@@ -42,9 +48,15 @@ from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Lead
 
 LOOK_EVERY_S = 0.5
 STOPPED_AFTER_S = LOOK_S_MAX
-"""A leader relies on a look for so long. So one that has not written for this time begins no cleanup."""
+"""How long one check of a root allows cleanups in it.
+
+A leader that has not updated the progress file for this long therefore starts no more cleanups.
+"""
 RIVAL_STOPPED_AFTER_S = 60.0
-"""An incarnation that was seen running may only be restarting."""
+"""How long another incarnation of the cluster must leave a root untouched before it counts as stopped.
+
+After a shorter pause, it may only be restarting.
+"""
 
 PROBLEMS = {
     Conflict.AHEAD: (
@@ -67,22 +79,27 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _Root:
-    """What this node knows of one root. Times include suspend."""
+    """The state of this node's checks of one root folder. The times come from a clock that includes suspended time."""
 
     file: ProgressFile
     is_identified: bool = False
-    """The id that `file` expects is recorded for this place, or a handler on this node has seen it."""
-    look: asyncio.Task[None] | None = None
-    look_began_s: float = 0.0
+    """True if the root's expected id is confirmed: the cluster has recorded it, or a handler on this node has read
+    it.
+    """
+    check_task: asyncio.Task[None] | None = None
+    check_began_s: float = 0.0
     failure: str = ""
     is_written: bool = True
-    is_judged: bool = False
-    """Under this leadership, and since its path last had this id."""
+    """False if the latest write of the progress file failed."""
+    is_checked: bool = False
+    """True if this leader has checked the root, in this term and since the path last got this root id."""
     lacks_file: bool = False
-    """At its latest look, unless that failed. It is reset with `is_judged`."""
+    """True if the latest check succeeded and found no progress file. It is reset together with `is_checked`."""
     found: Progress | None = None
+    """The content of the progress file at the latest read, or None if there was no file."""
     found_since_s: float = 0.0
     clear_until_s: float = 0.0
+    """The time until which cleanups may start in this root without a new check."""
 
     @property
     def key(self) -> str:
@@ -91,7 +108,10 @@ class _Root:
 
 @dataclass(kw_only=True, eq=False)
 class RootWatch:
-    """A `LeadershipObserver`. Runs on the node's main loop."""
+    """Checks and updates the progress file in each root folder while this node leads.
+
+    It is a `LeadershipObserver`, and runs on the node's main loop.
+    """
 
     cluster_id: str
     registry: HandlerRegistry
@@ -107,14 +127,21 @@ class RootWatch:
         self._writer = secrets.token_hex(8)
         self._roots: dict[tuple[str, str], _Root] = {}
         self._present_ids: dict[str, str] = {}
-        """By path. A root that shows no id gets one in conflict, if that may be its own by the handler's record."""
+        """The id that was last read from each root folder, by path.
+
+        A root that shows no id is assigned the id of a root in conflict, if the handler's record suggests it is that
+        root.
+        """
         self._unlogged: dict[str, RootConflict | None] = {}
-        """Conflicts that the log lacks, as below feature level 11. By key, since a root's path can change."""
+        """The conflicts that are not in the log, for example because the cluster is below feature level 11.
+
+        They are keyed by `_Root.key`, because a root's path can change.
+        """
         self._first_index = 0
-        """Of this node's leadership. No earlier leader of this log has applied that entry."""
-        self._are_roots_judged = False
+        """The applied index at which this node became leader. No earlier leader of this log has applied that entry."""
+        self._are_roots_checked = False
         self._warned_of: list[str] = []
-        """The progress files of the reused roots that this node has logged."""
+        """The progress files of the reused roots for which this node has already logged a warning."""
         self._wake = asyncio.Event()
 
     def started_leading(self, epoch: int) -> None:
@@ -124,104 +151,128 @@ class RootWatch:
 
     def stopped_leading(self, epoch: int) -> None:
         del epoch
-        self._are_roots_judged = False
+        self._are_roots_checked = False
         for each in self._roots.values():
             each.clear_until_s = 0
             each.failure = ""
-            each.is_judged = False
+            each.is_checked = False
             each.lacks_file = False
 
     def is_clear(self, handler: str) -> bool:
-        """Whether a cleanup of this handler may begin."""
+        """Return True if the roots were checked recently and found safe, so that a cleanup of this handler may
+        start.
+        """
         now_s = self._now_s()
-        return self._are_roots_judged and all(each.clear_until_s > now_s for each in self._roots_of(handler))
+        return self._are_roots_checked and all(each.clear_until_s > now_s for each in self._list_handler_roots(handler))
 
     async def run(self) -> None:
-        """Until cancelled. Each root has its own task, so one that hangs delays no other."""
-        async with asyncio.TaskGroup() as looks:
+        """Check the roots periodically until cancelled.
+
+        Each root has its own task, so a hanging root delays no other.
+        """
+        async with asyncio.TaskGroup() as checks:
             while True:
                 self._wake.clear()
-                roots = self._configured()
+                roots = self._list_configured_roots()
                 for gone in {*self._roots.values()} - {each for _, each in roots}:
-                    gone.is_judged = gone.lacks_file = False
-                self.registry.take_root_problems(self._problems(roots))
-                are_judged = self.leadership.leading and all(each.is_judged or self._hangs(each) for _, each in roots)
-                if are_judged != self._are_roots_judged:
-                    self._are_roots_judged = are_judged
+                    gone.is_checked = gone.lacks_file = False
+                self.registry.take_root_problems(self._problems_by_handler(roots))
+                are_checked = self.leadership.leading and all(
+                    each.is_checked or self._is_check_hanging(each) for _, each in roots
+                )
+                if are_checked != self._are_roots_checked:
+                    self._are_roots_checked = are_checked
                     self.registry.on_enabled()
                 for _, root in roots:
-                    if self.leadership.leading and (root.look is None or root.look.done()):
-                        root.look, root.look_began_s = looks.create_task(self._look(root)), self._now_s()
+                    if self.leadership.leading and (root.check_task is None or root.check_task.done()):
+                        root.check_task = checks.create_task(self._check_root(root))
+                        root.check_began_s = self._now_s()
                 self._warn_of_reuse()
                 await self._forget_dropped_roots([each for _, each in roots])
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await self._wake.wait()
 
-    def _configured(self) -> list[tuple[str, _Root]]:
-        return [(name, each) for name in self.registry.names for each in self._roots_of(name)]
+    def _list_configured_roots(self) -> list[tuple[str, _Root]]:
+        """Return (handler name, root) for every root of every built-in `file` handler."""
+        return [(name, each) for name in self.registry.names for each in self._list_handler_roots(name)]
 
-    def _roots_of(self, handler: str) -> list[_Root]:
+    def _list_handler_roots(self, handler: str) -> list[_Root]:
         found = self.registry.find(handler)
         if found is None or not found.built_in or found.settings.kind != SCHEME:
             return []
         row = self.machine.stores().get(handler)
-        return [self._root(each, row.stores if row else ()) for each in self.registry.stores_of(found) if each.prefix]
+        recorded = row.stores if row else ()
+        return [self._get_or_create_root(each, recorded) for each in self.registry.stores_of(found) if each.prefix]
 
-    def _root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
+    def _get_or_create_root(self, store: StoreRecord, recorded: Sequence[StoreRecord]) -> _Root:
         path = store.prefix.removeprefix(f"{SCHEME}:")
         here = [each for each in recorded if each.prefix and each.place == store.place]
         candidates = [each for each in here if each.name == store.name] or recorded
-        in_conflict = (each.id for each in candidates if self._conflict(each.id))
+        in_conflict = (each.id for each in candidates if self._get_known_conflict(each.id))
         root_id = store.id or self._present_ids.get(path) or next(in_conflict, "")
-        if (key := (path, root_id)) not in self._roots:
+        key = (path, root_id)
+        if key not in self._roots:
             self._roots[key] = _Root(ProgressFile(path, root_id, self.cluster_id))
         self._roots[key].is_identified |= root_id in (store.id, *(each.id for each in here))
         return self._roots[key]
 
-    def _problems(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
-        problems = {name: text for name, each in roots if (text := self._problem(each))}
+    def _problems_by_handler(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
+        """Return the reason for disabling each affected handler. A conflict that proves lost writes affects all
+        handlers.
+        """
+        problems = {name: text for name, each in roots if (text := self._describe_problem(each))}
         for _, root in roots:
-            if (known := self._conflict(root.key)) and known.kind is not Conflict.CONTESTED:
-                return dict.fromkeys(self.registry.names, self._problem(root)) | problems
+            if (known := self._get_known_conflict(root.key)) and known.kind is not Conflict.CONTESTED:
+                return dict.fromkeys(self.registry.names, self._describe_problem(root)) | problems
         return problems
 
-    def _problem(self, root: _Root) -> str:
-        if known := self._conflict(root.key):
+    def _describe_problem(self, root: _Root) -> str:
+        if known := self._get_known_conflict(root.key):
             return PROBLEMS[known.kind].format(root=root.file.root, file=root.file.path, incarnation=known.incarnation)
-        return f"{root.file.path} has not answered for {LOOK_S_MAX:.0f} s" if self._hangs(root) else root.failure
+        if self._is_check_hanging(root):
+            return f"{root.file.path} has not answered for {LOOK_S_MAX:.0f} s"
+        return root.failure
 
-    def _hangs(self, root: _Root) -> bool:
-        return root.look is not None and not root.look.done() and self._now_s() > root.look_began_s + LOOK_S_MAX
+    def _is_check_hanging(self, root: _Root) -> bool:
+        return (
+            root.check_task is not None
+            and not root.check_task.done()
+            and self._now_s() > root.check_began_s + LOOK_S_MAX
+        )
 
-    def _conflict(self, key: str) -> RootConflict | None:
+    def _get_known_conflict(self, key: str) -> RootConflict | None:
         return self.machine.root_conflict(key) or (self._unlogged.get(key) if self.leadership.leading else None)
 
-    async def _look(self, root: _Root) -> None:
+    async def _check_root(self, root: _Root) -> None:
+        """Check one root, and record whether cleanups may start in it."""
         failure = ""
         is_clear = False
         first_index = self._first_index
         try:
-            is_clear = await self._compare(root)
+            is_clear = await self._read_and_update_progress(root)
         except OperatingError:
-            first_index = -1  # it may have found a conflict, and not recorded it
+            first_index = -1  # a conflict may have been found but not recorded, so the root must stay unchecked
         except (RootChangedError, FileNotFoundError):
-            root.lacks_file = False  # the next look tries again, and the registry tells of a root that has changed
+            root.lacks_file = False  # the next check retries, and the registry reports a root that has changed
         except (OSError, ValueError) as error:
             root.lacks_file = False
             why = error.strerror if isinstance(error, OSError) else "it is damaged"
             failure = f"{root.file.path} cannot be read: {why}; remove it, unless the nodes started from older disks"
         was_clear = root.clear_until_s > self._now_s()
-        root.clear_until_s = root.look_began_s + STOPPED_AFTER_S if is_clear else 0
+        root.clear_until_s = root.check_began_s + STOPPED_AFTER_S if is_clear else 0
         root.failure = failure if self.leadership.leading else ""
-        if self._still_leads(first_index) and not root.is_judged:
-            root.is_judged = True
+        if self._still_leads(first_index) and not root.is_checked:
+            root.is_checked = True
             self._wake.set()
         if is_clear and not was_clear:
             self.registry.on_enabled()
 
-    async def _compare(self, root: _Root) -> bool:
-        """Read the file, and write it if the root is this cluster's. Return whether it is."""
+    async def _read_and_update_progress(self, root: _Root) -> bool:
+        """Read the root's progress file, record any conflict, and update the file if this cluster may use the root.
+
+        Return True if cleanups may start in the root.
+        """
         machine = self.machine
         first_index = self._first_index
         self._present_ids[root.file.root] = await self.run_blocking(root.file.present_id)
@@ -230,29 +281,38 @@ class RootWatch:
         if not self._still_leads(first_index):
             return False
         if found != before:
-            root.found, root.found_since_s = found, self._now_s()
-        quiet_s = root.look_began_s - root.found_since_s
+            root.found = found
+            root.found_since_s = self._now_s()
+        quiet_s = root.check_began_s - root.found_since_s
         root.lacks_file = found is None
-        copies = (each for _, each in self._configured() if each.key == root.key)
-        known = None if all(each.lacks_file and not self._hangs(each) for each in copies) else self._conflict(root.key)
-        conflict = known if found is None else self._judge(root, found, before, quiet_s)
-        if conflict != self._conflict(root.key):
-            await self.leadership.confirm()  # a successor may have written the file
+        copies = (each for _, each in self._list_configured_roots() if each.key == root.key)
+        is_removed_everywhere = all(each.lacks_file and not self._is_check_hanging(each) for each in copies)
+        known = None if is_removed_everywhere else self._get_known_conflict(root.key)
+        conflict = known if found is None else self._determine_conflict(root, found, before, quiet_s)
+        if conflict != self._get_known_conflict(root.key):
+            await self.leadership.confirm()  # if this node was deposed, the new leader may have written the file
         self._unlogged[root.key] = conflict
         if machine.features.root_conflicts:
             if conflict != machine.root_conflict(root.key):
                 await self.queue.submit((NoteRootConflict(root.key, conflict),), timeout_s=PROPOSAL_TIMEOUT_S)
             self._unlogged[root.key] = None
-        is_reused = await self._note_reuse(root, found)
+        is_reused = await self._update_reused_mark(root, found)
         may_take_over = root.is_identified and (found is None or quiet_s >= STOPPED_AFTER_S)
-        if conflict or not (may_take_over or (found and self._is_own(found) and not self._is_earlier(found))):
+        if conflict:
+            return False
+        is_ours = (
+            found is not None and self._is_from_this_incarnation(found) and not self._is_from_earlier_cluster(found)
+        )
+        if not (may_take_over or is_ours):
             return False
         if self._still_leads(first_index):
-            await self._write(root, is_reused=is_reused)
+            await self._write_progress(root, is_reused=is_reused)
         return self._still_leads(first_index)
 
-    async def _write(self, root: _Root, *, is_reused: bool) -> None:
-        """Write this leader's progress. A failure stops no cleanup, because a full disk has to be cleaned."""
+    async def _write_progress(self, root: _Root, *, is_reused: bool) -> None:
+        """Write this leader's progress to the root. A failure stops no cleanup, because a full disk must still be
+        cleaned.
+        """
         machine = self.machine
         own = Progress(
             incarnation=machine.incarnation,
@@ -275,11 +335,19 @@ class RootWatch:
         else:
             root.is_written = True
 
-    def _judge(self, root: _Root, found: Progress, before: Progress | None, quiet_s: float) -> RootConflict | None:
+    def _determine_conflict(
+        self, root: _Root, found: Progress, before: Progress | None, quiet_s: float
+    ) -> RootConflict | None:
+        """Return the root's conflict, or None, given its progress file now (`found`) and at the previous check
+        (`before`).
+
+        `quiet_s` is how long the file has been unchanged.
+        """
         if self._has_only_earlier_progress(root):
-            return None  # this also ends a conflict from the moments before the log had the time of the founding
-        if known := self._conflict(root.key):
-            # Taking over from a rival is safe only while all that it may have leased or kept is still in doubt.
+            return None  # this also clears a conflict that was declared before the log had the founding time
+        if known := self._get_known_conflict(root.key):
+            # Taking a root over from another incarnation is safe only while the restore still holds back everything
+            # that the other incarnation may have leased or kept.
             is_harmless = self.machine.doubts_everything and not self.machine.cleanups_paused
             if not (known.kind is Conflict.CONTESTED and quiet_s >= RIVAL_STOPPED_AFTER_S and is_harmless):
                 return known
@@ -287,25 +355,33 @@ class RootWatch:
         return None if kind is None else RootConflict(root.key, kind, found.incarnation)
 
     def _kind_of_conflict(self, found: Progress, before: Progress | None) -> Conflict | None:
-        """What the file shows, given what it held at the look before."""
+        """Return the kind of conflict that the progress file shows, or None. `before` is its content at the previous
+        check.
+        """
         if found.incarnation > self.machine.incarnation:
             return Conflict.SUPERSEDED
-        if self._is_later(found):
+        if self._is_from_later_cluster(found):
             return Conflict.AHEAD
-        if self._is_own(found):
+        if self._is_from_this_incarnation(found):
             return None if self._is_in_log(found) else Conflict.AHEAD
-        is_rival_writing = before is not None and before != found and not self._is_own(before)
+        is_rival_writing = before is not None and before != found and not self._is_from_this_incarnation(before)
         return Conflict.CONTESTED if is_rival_writing else None
 
     def _is_in_log(self, found: Progress) -> bool:
-        """The index alone would not tell, if the log has grown while the root was not mounted."""
+        """Return True if this cluster's log contains the position that the progress file records.
+
+        The index alone is not enough, because the log may have grown past it while the root was not mounted.
+        """
         index_max = self.applied_index() if found.writer == self._writer else self._first_index - 1
         times_ms = {found.time_of_day_ms, self.machine.time_of_day(found.clock_ms)} - {0}
         is_same_founding = found.founded_ms in (0, self.machine.founded_unix_ms)
         return is_same_founding and found.index <= index_max and len(times_ms) <= 1
 
-    def _is_own(self, found: Progress) -> bool:
-        """Whether it is of this incarnation. The first one gets its id only with a storage."""
+    def _is_from_this_incarnation(self, found: Progress) -> bool:
+        """Return True if this incarnation of the cluster wrote the progress file.
+
+        An empty id matches any id, because the first incarnation gets an id only if it has a backup storage.
+        """
         ids = {found.incarnation_id, self.machine.incarnation_id} - {""}
         return found.incarnation == self.machine.incarnation and len(ids) <= 1
 
@@ -317,22 +393,28 @@ class RootWatch:
 
     # -- reused roots -----------------------------------------------------------------------------------------
 
-    def _is_earlier(self, found: Progress) -> bool:
-        """Whether an earlier cluster wrote this. Our own first writes are older than the recorded founding, too."""
-        is_from_this_log = self._is_own(found) and self._is_in_log(found)
+    def _is_from_earlier_cluster(self, found: Progress) -> bool:
+        """Return True if an earlier cluster with the same id wrote the progress file.
+
+        The time alone is not enough, because this cluster's first writes also predate its recorded founding.
+        """
+        is_from_this_log = self._is_from_this_incarnation(found) and self._is_in_log(found)
         return found.predates(self.machine.founded_unix_ms) and not is_from_this_log
 
-    def _is_later(self, found: Progress) -> bool:
-        """Whether this is from a cluster that was founded while ours was away. Only a later restore overrules it."""
+    def _is_from_later_cluster(self, found: Progress) -> bool:
+        """Return True if the progress file comes from a cluster that was founded while this one was down.
+
+        Only a restore after that founding overrules such a file.
+        """
         return found.founded_ms != self.machine.founded_unix_ms and self.machine.has_run_before(found.founded_ms)
 
     def _has_only_earlier_progress(self, root: _Root) -> bool:
-        """Whether the root and each copy of it have either an earlier cluster's progress file, or none."""
-        copies = {root, *(each for _, each in self._configured() if each.key == root.key)}
-        return all(each.lacks_file or (each.found and self._is_earlier(each.found)) for each in copies)
+        """Return True if the root and all its copies have either no progress file, or one from an earlier cluster."""
+        copies = {root, *(each for _, each in self._list_configured_roots() if each.key == root.key)}
+        return all(each.lacks_file or (each.found and self._is_from_earlier_cluster(each.found)) for each in copies)
 
-    async def _note_reuse(self, root: _Root, found: Progress | None) -> bool:
-        """Return whether the root is reused, after recording a change of that in the log."""
+    async def _update_reused_mark(self, root: _Root, found: Progress | None) -> bool:
+        """Return True if an earlier cluster with the same id used this root. Record in the log when that changes."""
         file = str(root.file.path)
         was_reused = file in self.machine.reused_roots()
         if found is None:
@@ -340,15 +422,16 @@ class RootWatch:
             is_reused = was_reused and may_be_unmounted
         else:
             is_marked = found.is_reused and found.founded_ms == self.machine.founded_unix_ms
-            is_reused = was_reused or is_marked or self._is_earlier(found)
+            is_reused = was_reused or is_marked or self._is_from_earlier_cluster(found)
         if is_reused != was_reused:
             await self.queue.submit((NoteReusedRoot(file, is_reused),), timeout_s=PROPOSAL_TIMEOUT_S)
         return is_reused
 
     async def _forget_dropped_roots(self, roots: list[_Root]) -> None:
-        """End the wait for reused roots that have left the configuration, as no removal of a file could end it.
+        """Clear the "reused" mark of roots that were removed from the configuration, since deleting a file cannot clear
+        it.
 
-        All roots must have been read, because one that is missing may be a reused root under a new path.
+        All configured roots must have been read first, because an unread root may be the reused root under a new path.
         """
         dropped = set(self.machine.reused_roots()) - {str(each.file.path) for each in roots}
         are_all_read = all(each.file.root_id and each.clear_until_s > self._now_s() for each in roots)

@@ -1,7 +1,8 @@
-"""How many batches of rows a claim reserves, and how it reports them. Everything here is pure.
+"""Pure functions for cleanups that delete rows in batches: how many batches a claim reserves, and how they are
+reported.
 
-A claim and its report take about as long as a batch, so several batches share them. But if the report is lost, all
-reserved batches count towards `batches_max`. So a claim reserves only a small share of that.
+A claim and its report take about as long as one batch, so several batches share one claim. But if the report is lost,
+all reserved batches count towards `batches_max`. So a claim reserves only a small share of that limit.
 """
 
 from itertools import chain, repeat
@@ -13,14 +14,17 @@ from garbagetruck.cluster.machine.model import BatchCounts, BatchProgress, Batch
 from garbagetruck.cluster.machine.operations import ReportCleanup
 
 RESERVED_SHARE = 20
-"""A claim reserves one in this many of a step's `batches_max`, and at least one."""
+"""A claim reserves a step's `batches_max` divided by this number, and at least one batch."""
 BEFORE_BATCHES = "a step with batches_max needs version 0.7 on every member; finish the upgrade"
 
 _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED)
 
 
 def to_reserve(batches_max: BatchCounts, progress: BatchProgress | None, *, has_rate: bool) -> BatchCounts:
-    """The batches for the next claim. Under a handler's `rate` that is one, so that the rate paces the batches."""
+    """Return how many batches the next claim reserves for each step.
+
+    If the handler has a `rate`, a claim reserves one batch, so that the rate also limits the batches.
+    """
     used_so_far = chain(progress.used if progress else (), repeat(0))
     reserved = []
     for most, used in zip(batches_max, used_so_far, strict=False):
@@ -30,18 +34,20 @@ def to_reserve(batches_max: BatchCounts, progress: BatchProgress | None, *, has_
     return tuple(reserved)
 
 
-def with_batches(report: ReportCleanup, tally: Tally) -> ReportCleanup:
-    """Add an attempt's batches to its report.
+def add_batch_counts(report: ReportCleanup, tally: Tally) -> ReportCleanup:
+    """Add the counts of an attempt's batches and rows to its report.
 
-    An attempt that has made progress does not count as failed. If its obstacle lasts, the next attempt reports it.
+    An attempt that committed a batch is not reported as a retryable failure. If the problem persists, the next attempt
+    reports it.
     """
-    batches = _report_of(tally)
+    batches = _build_batch_report(tally)
     if batches.batches and report.result in _TRIED_AGAIN:
         report = ReportCleanup(report.namespace, report.resource, report.token, ReportResult.GOES_ON, report.error)
     return replace(report, batches=batches, untouched=batches.is_untouched)
 
 
-def _report_of(tally: Tally) -> BatchReport:
+def _build_batch_report(tally: Tally) -> BatchReport:
+    """Convert an attempt's tally into a `BatchReport`. A batch whose commit is unconfirmed counts as used."""
     used = list(tally.committed)
     if tally.unconfirmed is not None and tally.unconfirmed.step is not None:
         used[tally.unconfirmed.step] += 1

@@ -1,7 +1,8 @@
-"""Which attempt starts next (`Turns`), how many run at once (`Slots`, `Pace`), and how soon (`Rates`, `Backlog`).
+"""Decides which cleanup attempt starts next (`Turns`), how many run (`Slots`, `Pace`), and how fast (`Rates`,
+`Backlog`).
 
-Together they keep the backlog or the slow cleanups of one namespace or handler from delaying the others, or the
-cluster's callers. Everything runs on the executor's loop.
+Together these classes keep the backlog or the slow cleanups of one namespace or handler from delaying other cleanups or
+clients' calls. Everything runs on the executor's loop.
 
 Must not know: what an attempt does.
 """
@@ -19,37 +20,37 @@ from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
 T = TypeVar("T")
 
 REMEMBERED_MIN = 64
-"""Idle namespaces are dropped when the table exceeds twice the number of active ones by this many."""
+"""The slack in the table of turns: idle namespaces are pruned once it exceeds twice the active ones by this many."""
 
 
 class Turns:
-    """Orders handlers and namespaces fairly, without a clock or randomness.
+    """Schedules handlers and namespaces fairly, without a clock or randomness.
 
-    Within a handler, the namespace with the fewest running attempts is next; among equals, the one whose turn was
-    longest ago. So a namespace whose cleanups hang gets no further slot before the others do. Memory grows with the
-    active namespaces, never with the backlog.
+    Within a handler, the namespace with the fewest running attempts is next, and ties go to the one that was served
+    least recently. So a namespace whose cleanups hang gets no further slot before the others do. Memory use grows with
+    the active namespaces, never with the backlog.
     """
 
     def __init__(self) -> None:
         self._turn = 0
         self._handlers: dict[str, int] = {}
-        """Handler -> its last turn."""
+        """The sequence number of each handler's most recently started attempt."""
         self._namespaces: dict[tuple[str, str], int] = {}
-        """(handler, namespace) -> its last turn."""
+        """The sequence number of the most recently started attempt for each (handler, namespace)."""
         self._running: dict[tuple[str, str], int] = {}
-        """(handler, namespace) -> running attempts, if there are any."""
+        """The number of running attempts for each (handler, namespace) that has any."""
 
     def handlers(self, names: Iterable[str]) -> list[str]:
-        """In the order of their turns, the longest ago first."""
+        """Return the handler names sorted so that the least recently served comes first."""
         return sorted(names, key=lambda name: self._handlers.get(name, 0))
 
     def order(self, handler: str, waiting: Mapping[str, Iterator[T]], more: Callable[[], bool]) -> Iterator[T]:
         """Yield the items that `waiting` has for each namespace, in fair order, while `more` returns True.
 
-        If the caller starts an item, it calls `began` before it takes the next one.
+        If the caller starts an item, it must call `began` before it takes the next item.
         """
-        self._forget(handler, waiting)
-        queue = [(*self._rank(handler, namespace), namespace) for namespace in waiting]
+        self._prune_idle_namespaces(handler, waiting)
+        queue = [(*self._priority_key(handler, namespace), namespace) for namespace in waiting]
         heapq.heapify(queue)
         while queue and more():
             namespace = queue[0][-1]
@@ -58,7 +59,7 @@ class Turns:
                 heapq.heappop(queue)
                 continue
             yield item
-            heapq.heapreplace(queue, (*self._rank(handler, namespace), namespace))
+            heapq.heapreplace(queue, (*self._priority_key(handler, namespace), namespace))
 
     def began(self, handler: str, namespace: str) -> None:
         """Record the start of an attempt."""
@@ -74,11 +75,12 @@ class Turns:
         if not self._running[key]:
             del self._running[key]
 
-    def _rank(self, handler: str, namespace: str) -> tuple[int, int]:
+    def _priority_key(self, handler: str, namespace: str) -> tuple[int, int]:
         key = (handler, namespace)
         return self._running.get(key, 0), self._namespaces.get(key, 0)
 
-    def _forget(self, handler: str, waiting: Mapping[str, object]) -> None:
+    def _prune_idle_namespaces(self, handler: str, waiting: Mapping[str, object]) -> None:
+        """Drop the idle namespaces from the table of turns, if the table has grown too large."""
         if len(self._namespaces) <= 2 * (len(waiting) + len(self._running)) + REMEMBERED_MIN:
             return
         self._namespaces = {
@@ -89,48 +91,54 @@ class Turns:
 
 
 RESERVED_SHARE = 4
-"""At most one in this many slots is reserved for idle handlers."""
+"""The slots that are reserved for idle handlers are limited to the total divided by this number."""
 
 
 class Slots:
-    """Bounds the running attempts, in total and for each handler.
+    """Limits the number of running attempts, in total and for each handler.
 
-    `handlers_max` holds each handler's bound, or None for an equal share (at least 1). If the bounds add up to more
+    `handlers_max` holds each handler's limit, or None for an equal share (at least 1). If the limits add up to more
     than `slots_max`, one slot is reserved for each idle handler, up to a quarter of all slots.
 
-    A handler may run as many more as its `Pace` puts it `ahead`. Those occupy no slot, so they take nothing from the
-    others. Its bound and the extra attempts of all handlers stay within `attempts_max`.
+    A fast handler may run `ahead` extra attempts, which its `Pace` determines. Extra attempts occupy no slot, so they
+    take nothing from other handlers. The handler's limit plus the extra attempts of all handlers stay within
+    `attempts_max`.
     """
 
     def __init__(self, slots_max: int, handlers_max: Mapping[str, int | None], attempts_max: int = 0) -> None:
         self.free = self._slots_max = slots_max
         self._attempts_max = attempts_max
         self._in_use: Counter[str] = Counter()
-        """Only the handlers that have a slot in use."""
+        """The number of occupied slots for each handler that has any."""
         self._extra: Counter[str] = Counter()
         self.set_handlers(handlers_max)
 
     def set_handlers(self, handlers_max: Mapping[str, int | None]) -> None:
-        """Share the slots anew. Those in use stay so."""
+        """Recompute each handler's limit. Slots that are in use stay in use."""
         share = max(1, self._slots_max // max(1, len(handlers_max)))
         self._handlers_max = {name: min(self._slots_max, bound or share) for name, bound in handlers_max.items()}
 
     def has_slot(self, handler: str) -> bool:
-        """Whether a slot is free for the handler."""
+        """Return True if a slot is free for the handler."""
         used = self._in_use[handler]
         if used >= self._handlers_max.get(handler, 0):
             return False
         idle = max(0, len(self._handlers_max) - len(self._in_use))
-        return self.free > (min(idle, self._slots_max // RESERVED_SHARE) if used else 0)
+        reserved = min(idle, self._slots_max // RESERVED_SHARE) if used else 0
+        return self.free > reserved
 
     def has_room(self, handler: str, ahead: int = 0) -> bool:
-        """Whether the handler may start one more attempt, in a slot or beyond."""
+        """Return True if the handler may start another attempt, either in a slot or as one of `ahead` extra
+        attempts.
+        """
         if self._extra[handler] < ahead and self._handlers_max[handler] + self._extra.total() < self._attempts_max:
             return True
         return self.has_slot(handler)
 
     def take(self, handler: str, ahead: int = 0) -> bool:
-        """Make room for an attempt; False, and nothing changed, when there is none for this handler."""
+        """Reserve a slot or an extra attempt for the handler. Return False, and change nothing, if neither is
+        available.
+        """
         if self.has_slot(handler):
             self.free -= 1
             self._in_use[handler] += 1
@@ -141,7 +149,7 @@ class Slots:
         return True
 
     def give_back(self, handler: str) -> None:
-        """Free the room that was taken."""
+        """Release one slot or extra attempt that `take` reserved for the handler."""
         if self._extra[handler]:
             self._extra[handler] -= 1
             return
@@ -155,18 +163,19 @@ class Slots:
 AHEAD_S = 0.2
 AHEAD_MAX = 500
 VALID_S = 1.0
-"""A pace starts anew when nothing has finished for this long."""
+"""How long a measured pace stays valid. It is reset if no cleanup finishes for this long."""
 MEAN_OF = 64
-"""The mean follows about this many cleanups, so that one pause of a process does not undo it."""
+"""The number of cleanups over which the mean duration is smoothed, so that a single pause does not distort it."""
 
 
 @dataclass(slots=True)
 class Pace:
-    """How many attempts a worker, or a handler that works in batches, gets beyond its own bound.
+    """Measures the speed of a worker or a batching handler, to decide how many extra attempts it gets beyond its limit.
 
-    Two log entries take far longer than a quick deletion, so attempts have to share them. But each holds a claim, and
-    nobody else can have it. So there are as many as it has just shown that it can work off in `within_s`. They start
-    at none, and grow by at most one for each cleanup.
+    The two log entries for a claim and a report take far longer than a fast deletion, so many attempts must share them.
+    But each attempt holds a claim, which blocks everybody else. So the extra attempts are limited to what the worker or
+    handler has recently been able to finish in `within_s`. They start at zero, and grow by at most one for each
+    finished cleanup.
     """
 
     within_s: float = AHEAD_S
@@ -175,13 +184,13 @@ class Pace:
     _valid_until_s: float = 0.0
 
     def ahead(self, concurrency: int, now_s: float) -> int:
-        """`concurrency`: how many cleanups it works on at once."""
+        """Return how many extra attempts are allowed now, given that `concurrency` cleanups run in parallel."""
         if now_s >= self._valid_until_s:
             return 0
         return min(self._earned, concurrency * int(self.within_s / self._mean_s))
 
     def finished(self, busy_s: float, now_s: float) -> None:
-        """Count a cleanup that took `busy_s`. A worker that does not tell that time earns nothing."""
+        """Record a cleanup that took `busy_s`. A worker that reports no duration gets no extra attempts."""
         if busy_s <= 0:
             return
         self._earned = min(self._earned + 1, AHEAD_MAX) if now_s < self._valid_until_s else 1
@@ -189,29 +198,43 @@ class Pace:
         self._valid_until_s = now_s + VALID_S
 
     def failed(self) -> None:
-        """Failing quickly earns nothing: it would use up the attempts of many cleanups before a breaker opens."""
+        """Halve the extra attempts after a failure.
+
+        Otherwise fast failures would use up the attempts of many cleanups before the circuit breaker opens.
+        """
         self._earned //= 2
 
     def not_started(self) -> None:
+        """Reset the extra attempts to zero, because a worker did not start a task in time."""
         self._earned = 0
 
 
 SMALL_STEP = 64
-"""A call waits for about half a step of cleanups. Each step costs two log entries, so smaller ones delete far less."""
+"""How many cleanups of a backlog start together while clients are writing.
+
+A client's call waits for about half of them. Each step costs two log entries, so smaller steps would delete far less.
+"""
 STEP_S_MAX = 0.1
-"""Attempts that take longer are waiting for their store, and delay no call. The next step starts beside them."""
+"""How long running attempts hold up the next step of a backlog.
+
+Attempts that take longer are waiting for their store and delay no client, so the next step starts alongside them.
+"""
 HURRY_FACTOR = 4
 STILL_S = 5.0
-"""A backlog that has not changed by a step for so long is paused, or has no worker. It then counts as a new one."""
+"""How long a backlog may stay about the same size before its throttling is reset, as if it were a new backlog.
+
+A backlog that does not change is paused or has no worker.
+"""
 
 
 @dataclass(slots=True)
 class Backlog:
-    """How many of a handler's waiting cleanups start at once while calls arrive.
+    """Throttles one handler's backlog while clients are writing, by starting its cleanups in small groups ("steps").
 
-    A step takes `SMALL_STEP` cleanups more than have fallen due since the step before. So under an even load, the
-    backlog shrinks with every step. Bursts can outrun that, so a new peak lifts the limit for `HURRY_FACTOR` times as
-    long as was spent on the peak before. That is no time for a single burst, and ever longer for bursts that pile up.
+    A step starts `SMALL_STEP` more cleanups than have become due since the previous step. So under a steady load, the
+    backlog shrinks with every step. Bursts can outrun that, so a new peak in the backlog suspends the throttling for
+    `HURRY_FACTOR` times as long as was spent on the previous peak. A single burst therefore gets no suspension, and
+    bursts that pile up get ever longer ones.
     """
 
     _left: float = math.inf
@@ -222,29 +245,41 @@ class Backlog:
     _hurry_until_s: float = 0.0
 
     def hurry(self, for_s: float, now_s: float) -> None:
+        """Suspend the throttling for the next `for_s` seconds."""
         self._hurry_until_s = max(self._hurry_until_s, now_s + for_s)
 
     def step(self, waiting: int, fresh: int, now_s: float) -> int:
-        """How many attempts may start now. `fresh`: the running ones that have started within `STEP_S_MAX`."""
+        """Return how many attempts may start now.
+
+        `fresh` is the number of running attempts younger than `STEP_S_MAX`.
+        """
         if now_s - self._changed_s > STILL_S:
-            self._left, self._peak, self._cleaned_since_s, self._hurry_until_s = math.inf, waiting, math.inf, now_s
+            self._left = math.inf
+            self._peak = waiting
+            self._cleaned_since_s = math.inf
+            self._hurry_until_s = now_s
         if abs(waiting - self._changed_to) >= SMALL_STEP:
             self._changed_to = waiting
             self._changed_s = now_s
         if waiting > self._peak:
             self.hurry(HURRY_FACTOR * (now_s - self._cleaned_since_s), now_s)
-            self._peak, self._cleaned_since_s = waiting, math.inf
+            self._peak = waiting
+            self._cleaned_since_s = math.inf
         if now_s < self._hurry_until_s:
             return SLOTS_MAX
-        return 0 if fresh >= SMALL_STEP else SMALL_STEP - fresh + int(max(0, waiting - self._left))
+        if fresh >= SMALL_STEP:
+            return 0
+        newly_due = int(max(0, waiting - self._left))
+        return SMALL_STEP - fresh + newly_due
 
     def began(self, left: int, now_s: float) -> None:
-        """Record a step after which so many cleanups still wait."""
-        self._left, self._cleaned_since_s = left, min(self._cleaned_since_s, now_s)
+        """Record that a step has started, and that `left` cleanups are still waiting."""
+        self._left = left
+        self._cleaned_since_s = min(self._cleaned_since_s, now_s)
 
 
 class Rates:
-    """A token bucket for each handler that has a rate, full at first. Other handlers are not limited.
+    """Rate-limits attempts with a token bucket for each handler that has a `rate`. A bucket starts full.
 
     In any interval, at most the rate's share of attempts begin, plus one burst. This is the generic cell rate
     algorithm: a bucket is stored as the time at which it is full again.
@@ -257,16 +292,16 @@ class Rates:
         self.set_rates(rates)
 
     def set_rates(self, rates: Mapping[str, Rate | None]) -> None:
-        """A handler whose rate has changed gets a full bucket."""
+        """Replace the rate limits. A handler whose rate has changed gets a full bucket."""
         self._full_ns = {name: each for name, each in self._full_ns.items() if rates.get(name) == self._rates[name]}
         self._rates = {name: rate for name, rate in rates.items() if rate is not None}
 
     def may(self, handler: str) -> bool:
-        """Whether an attempt of this handler may begin now."""
+        """Return True if the handler's rate limit allows an attempt now."""
         return handler not in self._rates or self._wait_ns(handler, self._monotonic_ns()) <= 0
 
     def take(self, handler: str) -> None:
-        """Record the start of an attempt that `may` has allowed."""
+        """Consume a token for an attempt that `may` has allowed."""
         rate = self._rates.get(handler)
         if rate is not None:
             now_ns = self._monotonic_ns()
@@ -274,7 +309,9 @@ class Rates:
             self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.apart_ns
 
     def wait_s(self) -> float | None:
-        """The time until the first throttled handler may begin an attempt; None if none is throttled."""
+        """Return the time until the first throttled handler may start an attempt, or None if no handler is
+        throttled.
+        """
         now_ns = self._monotonic_ns()
         waits = [wait_ns for name in self._rates if (wait_ns := self._wait_ns(name, now_ns)) > 0]
         return min(waits) / NS_PER_S if waits else None

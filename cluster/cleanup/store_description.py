@@ -1,6 +1,7 @@
-"""Describes a handler's stores as the cluster records them. Pure.
+"""Pure functions that convert a handler's stores to the records that the cluster stores for them.
 
-FORMAT: the result is stored, and compared by later versions. A change would stop every cleanup until it is accepted.
+FORMAT: the records are stored, and later versions compare against them. Changing how they are built would stop every
+cleanup until an operator accepts the change.
 """
 
 import hashlib
@@ -13,30 +14,38 @@ from garbagetruck.cluster.store_comparison import Stores
 
 
 def describe(settings: HandlerSettings, stores: Sequence[Store], ids: Mapping[str, str]) -> Stores:
-    """A handler's stores as the cluster records them. Of one that lists none, all options but the secrets count."""
-    stores = stores or [Store("", "the place that its options name", options=ascii(_in_order(settings.options)))]
-    return tuple(_record_of(each, settings.kind, ids.get(each.name, "")) for each in stores)
+    """Return a handler's stores as the records that the cluster stores, with the given ids.
+
+    A handler that lists no stores gets one record, which covers all its options except secrets.
+    """
+    stores = stores or [
+        Store("", "the place that its options name", options=ascii(_sort_keys_recursively(settings.options)))
+    ]
+    return tuple(_build_store_record(each, settings.kind, ids.get(each.name, "")) for each in stores)
 
 
-def _record_of(store: Store, kind: str, store_id: str) -> StoreRecord:
-    return StoreRecord(store.name, store.place, store.prefix, _digest(kind, store.options), store_id, store.prefix)
+def _build_store_record(store: Store, kind: str, store_id: str) -> StoreRecord:
+    return StoreRecord(store.name, store.place, store.prefix, _hash_texts(kind, store.options), store_id, store.prefix)
 
 
 def digest_of(handlers: Iterable[tuple[HandlerSettings, Stores]]) -> str:
-    """Equal on nodes whose handlers have the same names, places and trash. A node without a trash deletes for good."""
+    """Return a hash of the handlers' names, stores and trash settings, by which nodes compare their configuration.
+
+    The trash is included because a node without one would delete permanently.
+    """
     found = [
         (settings.name, settings.options.get("trash") or "", [(each.name, each.place, each.options) for each in stores])
         for settings, stores in handlers
     ]
-    return _digest(ascii(sorted(found, key=lambda each: each[0])))
+    return _hash_texts(ascii(sorted(found, key=lambda each: each[0])))
 
 
-def _digest(*texts: str) -> str:
+def _hash_texts(*texts: str) -> str:
     return hashlib.sha256("\0".join(texts).encode(errors="surrogatepass")).hexdigest()[:12]
 
 
-def _in_order(value: object) -> object:
-    """The value with its tables in one order. A `Secret` does not show its content."""
+def _sort_keys_recursively(value: object) -> object:
+    """Return a copy of the value with the keys of every mapping sorted. A `Secret` stays masked."""
     if isinstance(value, Mapping):
-        return {key: _in_order(value[key]) for key in sorted(value)}
-    return [_in_order(each) for each in value] if isinstance(value, list) else value
+        return {key: _sort_keys_recursively(value[key]) for key in sorted(value)}
+    return [_sort_keys_recursively(each) for each in value] if isinstance(value, list) else value

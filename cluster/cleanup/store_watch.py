@@ -1,11 +1,12 @@
-"""Keeps a node's handlers compared with the record of their stores, and has the leader record new ones (I16).
+"""Keeps comparing a node's stores with those that the cluster has recorded, and lets the leader record new ones (I16).
 
 Invariants:
 
-- The comparison is current before anything else runs: it follows each look at a store, and each change of the record.
-- The other voters are asked only while a used handler has a store that is not recorded.
+- The comparison is updated synchronously after each poll of a store and each change of the recorded stores, so no other
+  code sees a stale result.
+- The other voters are queried only while a handler that is in use has a store that is not recorded.
 
-Must not know: how stores are compared (`store_comparison`), or looked at (`registry`).
+Must not know: how stores are compared (`store_comparison`) or polled (`registry`).
 """
 
 import asyncio
@@ -46,7 +47,7 @@ _log = structlog.get_logger(__name__)
 
 
 class StoreWatch(ApplyListener):
-    """Runs on the node's main loop."""
+    """Compares this node's stores with the recorded ones, and records new stores. Runs on the node's main loop."""
 
     def __init__(
         self,
@@ -58,7 +59,7 @@ class StoreWatch(ApplyListener):
         queue: CommitQueue,
         on_spelled: Callable[[Sights], None],
     ) -> None:
-        """`on_spelled` gets the stores in which grants can name something, after each comparison."""
+        """`on_spelled` is called after each comparison, with the stores whose targets grants can refer to."""
         self._on_spelled = on_spelled
         self._registry = registry
         self._machine = machine
@@ -66,23 +67,25 @@ class StoreWatch(ApplyListener):
         self._leading = leading
         self._queue = queue
         self._compared: object = None
-        """The cluster's record at the last comparison."""
-        self._heard: dict[str, Sights] = {}
-        """What each voter saw when it last answered, since something was to be recorded."""
+        """The recorded stores as of the last comparison, to detect when they change."""
+        self._voter_stores: dict[str, Sights] = {}
+        """The stores that each voter last reported, by node id. It is cleared whenever the unrecorded stores change."""
         self._unrecorded: dict[str, Comparison] = {}
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Ask the voters, and record what they agree on, until cancelled."""
+        """Query the voters for their stores, and record the new stores on which they all agree, until cancelled."""
         backoff = Backoff(ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
         while True:
             if self._changed.is_set():
                 backoff.reset()
             self._changed.clear()
-            if is_wanted := bool(self._unrecorded) or ANY_HANDLER in self._machine.stores():
-                await self._record_agreed(await self._ask_voters())
+            is_wanted = bool(self._unrecorded) or ANY_HANDLER in self._machine.stores()
+            if is_wanted:
+                await self._record_agreed_stores(await self._query_voters())
+            retry_in_s = backoff.next_s() if is_wanted else None
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff.next_s() if is_wanted else None):
+                async with asyncio.timeout(retry_in_s):
                     await self._changed.wait()
 
     @override
@@ -91,7 +94,10 @@ class StoreWatch(ApplyListener):
             self.compare()
 
     def compare(self) -> None:
-        """Tell the registry which handlers may clean, and how their targets are spelled."""
+        """Compare each handler's stores with the recorded ones, and pass the results to the registry.
+
+        The results decide which handlers may clean, and in which form their targets are stored.
+        """
         records = self._machine.stores()
         sights = self._registry.sights
         self._compared = (self._machine.features.stores, *records.values())
@@ -106,13 +112,15 @@ class StoreWatch(ApplyListener):
         unrecorded = {name: found[name] for name in wanted if self._registry.stores_seen(name)}
         if unrecorded != self._unrecorded:
             self._unrecorded = unrecorded
-            self._heard = {}
+            self._voter_stores = {}
             self._changed.set()
         undecided = {name for name, each in found.items() if each.new}
-        for name in unrecorded if 2 * len(self._heard) > len(self._voters()) else ():
-            if (problem := dissent(name, found[name].stores, self._heard)) is not None:
-                found[name] = replace(found[name], problem=problem)
-                undecided.remove(name)
+        has_majority_answered = 2 * len(self._voter_stores) > len(self._voters())
+        if has_majority_answered:
+            for name in unrecorded:
+                if (problem := dissent(name, found[name].stores, self._voter_stores)) is not None:
+                    found[name] = replace(found[name], problem=problem)
+                    undecided.remove(name)
         self._registry.take_comparisons(
             found, undecided, recorded={name for name, row in records.items() if row.stores}
         )
@@ -120,25 +128,29 @@ class StoreWatch(ApplyListener):
     def _voters(self) -> list[MemberRecord]:
         return [each for each in self._machine.members() if each.role is MemberRole.VOTER]
 
-    async def _ask_voters(self) -> Sequence[Sights]:
-        """What each voter sees now; nothing unless all have answered."""
-        heard = self._heard
+    async def _query_voters(self) -> Sequence[Sights]:
+        """Query every voter for its stores, and return the responses.
+
+        Return an empty list unless all voters responded.
+        """
+        voter_stores = self._voter_stores
         voters = self._voters()
 
-        async def ask(voter: MemberRecord) -> Sights | None:
+        async def query_voter(voter: MemberRecord) -> Sights | None:
             with contextlib.suppress(PeerUnreachable, TimeoutError):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
-                    heard[voter.id] = dict((await self._peers.ask(voter)).stores)
-                return heard[voter.id]
+                    voter_stores[voter.id] = dict((await self._peers.ask(voter)).stores)
+                return voter_stores[voter.id]
             return None
 
-        answers = await asyncio.gather(*map(ask, voters))
-        for gone in heard.keys() - {each.id for each in voters}:
-            del heard[gone]
+        answers = await asyncio.gather(*map(query_voter, voters))
+        for gone in voter_stores.keys() - {each.id for each in voters}:
+            del voter_stores[gone]
         self.compare()
         return [] if None in answers else [each for each in answers if each is not None]
 
-    async def _record_agreed(self, voters: Sequence[Sights]) -> None:
+    async def _record_agreed_stores(self, voters: Sequence[Sights]) -> None:
+        """If this node leads, propose to record the new stores that all voters report identically."""
         records = self._machine.stores()
         rows = dict[str, HandlerStores]()
         if ANY_HANDLER in records:

@@ -1,15 +1,15 @@
-"""Two wrappers around handlers.
+"""Two wrappers around handlers: one for replacing a handler at run time, and one for isolating a plug-in.
 
-`Retirable` lets the registry replace a handler while calls run. `OnOwnLoop` runs a plug-in on a thread and an event
-loop of its own, so that it can delay only itself; `here` is the node's loop and `there` is the plug-in's.
+`Retirable` lets the registry replace a handler while calls are running. `OnOwnLoop` runs a plug-in on its own thread
+and event loop, so that a slow plug-in delays only itself.
 
 Invariants for plug-ins:
 
-- A cancelled call returns to the node at once, even if the plug-in ignores the cancellation.
-- While `CALLS_LEFT_MAX` such calls still run, no new call starts.
-- No exception of a plug-in ends its loop or the node.
+- A cancelled call returns to the node immediately, even if the plug-in ignores the cancellation.
+- While `CALLS_LEFT_MAX` cancelled calls are still running, no new call starts.
+- No exception in a plug-in stops its loop or the node.
 
-This does not protect the node from native code that holds the interpreter, unbounded memory use, or a crash. Nor does
+This does not protect the node from native code that holds the GIL, from unbounded memory use, or from a crash. Nor does
 it cover `canonical_target`, which has to run on the node's loop.
 """
 
@@ -34,7 +34,7 @@ START_S_MAX = 30.0
 STOP_S_MAX = 2.0
 
 MakeThread = Callable[[Callable[[], None], str], threading.Thread]
-"""A thread that is not started, and does not keep the process from ending."""
+"""A function that takes a target and a name, and returns a daemon thread that has not been started."""
 
 AnswerT = TypeVar("AnswerT")
 
@@ -42,7 +42,7 @@ _log = structlog.get_logger(__name__)
 
 
 class _Wrapper(Handler):
-    """Passes all methods on but `observe` and `clean`."""
+    """A base class that delegates every method to the wrapped handler, except `observe` and `clean`."""
 
     def __init__(self, inner: Handler) -> None:
         self._inner = inner
@@ -101,11 +101,13 @@ class _Wrapper(Handler):
 
 
 class StuckError(AttemptError):
-    """Too many earlier calls have not ended. `str()` is for the operator."""
+    """Too many cancelled calls of a plug-in are still running. The message is for the operator."""
 
 
 class OnOwnLoop(_Wrapper):
-    """A proxy on the node's loop that forwards coroutines to the plug-in's loop, which runs from `start` to `stop`."""
+    """A proxy that runs a plug-in's coroutines on a separate thread and event loop, which live from `start` to
+    `stop`.
+    """
 
     def __init__(self, inner: Handler, name: str, make_thread: MakeThread) -> None:
         super().__init__(inner)
@@ -113,96 +115,103 @@ class OnOwnLoop(_Wrapper):
         self._make_thread = make_thread
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ended = asyncio.Event()
-        self._there: set[_Call[Any]] = set()
-        """Unfinished calls. The node's thread adds them, and the plug-in's removes them."""
+        self._unfinished_calls: set[_Call[Any]] = set()
+        """The calls that have not finished. The node's thread adds them, and the plug-in's thread removes them."""
         self._awaited = 0
 
     @override
     async def start(self) -> None:
-        here = asyncio.get_running_loop()
-        there = asyncio.new_event_loop()
-        self._loop = there
+        node_loop = asyncio.get_running_loop()
+        plug_in_loop = asyncio.new_event_loop()
+        self._loop = plug_in_loop
         self._ended.clear()
-        self._make_thread(lambda: self._run(here, there), f"handler-{self._name}").start()
+        self._make_thread(lambda: self._run_plug_in_loop(node_loop, plug_in_loop), f"handler-{self._name}").start()
         limit = asyncio.timeout(START_S_MAX)
         try:
             async with limit:
-                await self._forward(self._inner.start)
+                await self._call_on_plug_in_loop(self._inner.start)
         except BaseException as error:
-            await self._end()
+            await self._stop_loop()
             if isinstance(error, TimeoutError) and limit.expired():
                 raise OSError(f"handlers.{self._name}: it did not start in {START_S_MAX:.0f} s") from error
             raise
 
     @override
     async def probe(self) -> None:
-        await self._forward(lambda: _probe(self._inner))
+        await self._call_on_plug_in_loop(lambda: _probe_if_supported(self._inner))
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        if type(self._inner).identify_stores is Handler.identify_stores:  # so a busy plug-in is not taken for lost
+        # The default method is not forwarded, so that a busy plug-in cannot time out on it and be disabled.
+        if type(self._inner).identify_stores is Handler.identify_stores:
             return {}
-        return await self._forward(self._inner.identify_stores)
+        return await self._call_on_plug_in_loop(self._inner.identify_stores)
 
     @override
     async def stop(self) -> None:
         try:
             async with asyncio.timeout(STOP_S_MAX):
-                await self._forward(self._inner.stop)
+                await self._call_on_plug_in_loop(self._inner.stop)
         except StuckError as error:
             _log.error("handler_not_stopped", handler=self._name, reason=str(error))
         finally:
-            await self._end()
+            await self._stop_loop()
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        plain = dict(parameters)  # a plug-in may serialize them, which fails for a subclass such as `Doubted`
-        return await self._forward(lambda: self._inner.observe(plain))
+        plain = dict(parameters)  # a plug-in may serialize the parameters, which fails for a dict subclass
+        return await self._call_on_plug_in_loop(lambda: self._inner.observe(plain))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         try:
-            return await self._forward(lambda: self._inner.clean(call))
+            return await self._call_on_plug_in_loop(lambda: self._inner.clean(call))
         except StuckError as error:
             return error.result(untouched=True)
 
-    async def _forward(self, work: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
+    async def _call_on_plug_in_loop(self, work: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
         """Run `work` on the plug-in's loop, and await its result."""
         assert self._loop is not None, "it was started"
-        left = len(self._there) - self._awaited
+        left = len(self._unfinished_calls) - self._awaited
         if left >= CALLS_LEFT_MAX:
-            message = f"{left} earlier calls of the plug-in were cancelled but still run; find out what blocks it, then restart the node"
+            message = (
+                f"{left} earlier calls of the plug-in were cancelled but still run; find out what blocks it, then"
+                " restart the node"
+            )
             raise StuckError(message)
         call = _Call(work)
-        self._there.add(call)
+        self._unfinished_calls.add(call)
         self._awaited += 1
         try:
-            self._loop.call_soon_threadsafe(call.begin, self._there)
+            self._loop.call_soon_threadsafe(call.begin, self._unfinished_calls)
             return await asyncio.wrap_future(call.answer)
         finally:
             self._awaited -= 1
 
-    def _run(self, here: asyncio.AbstractEventLoop, there: asyncio.AbstractEventLoop) -> None:
-        """The body of the plug-in's thread."""
-        asyncio.set_event_loop(there)
+    def _run_plug_in_loop(self, node_loop: asyncio.AbstractEventLoop, plug_in_loop: asyncio.AbstractEventLoop) -> None:
+        """Run the plug-in's event loop until it is stopped, and then close it. This is the body of the plug-in's
+        thread.
+        """
+        asyncio.set_event_loop(plug_in_loop)
         try:
-            while self._loop is there:  # until `_end` is called
+            while self._loop is plug_in_loop:  # `_stop_loop` ends this loop by clearing `_loop`
                 try:
-                    there.run_forever()
-                except (SystemExit, KeyboardInterrupt) as error:  # from any task, these end `run_forever`
+                    plug_in_loop.run_forever()
+                except (SystemExit, KeyboardInterrupt) as error:  # these escape `run_forever` from any task
                     _log.error("handler_wanted_to_end_the_process", handler=self._name, error=repr(error))
-            left = asyncio.all_tasks(there)
+            left = asyncio.all_tasks(plug_in_loop)
             for task in left:
                 task.cancel()
             if left:
-                there.run_until_complete(asyncio.wait(left, timeout=STOP_S_MAX))
-            there.run_until_complete(there.shutdown_asyncgens())
+                plug_in_loop.run_until_complete(asyncio.wait(left, timeout=STOP_S_MAX))
+            plug_in_loop.run_until_complete(plug_in_loop.shutdown_asyncgens())
         finally:
-            there.close()
-            with contextlib.suppress(RuntimeError):  # the node's loop is closed: nobody waits
-                here.call_soon_threadsafe(self._ended.set)
+            plug_in_loop.close()
+            with contextlib.suppress(RuntimeError):  # if the node's loop is closed, nobody is waiting
+                node_loop.call_soon_threadsafe(self._ended.set)
 
-    async def _end(self) -> None:
+    async def _stop_loop(self) -> None:
+        """Stop the plug-in's event loop, and wait a limited time for its thread to finish."""
         loop = self._loop
         self._loop = None
         if loop is None:
@@ -215,8 +224,11 @@ class OnOwnLoop(_Wrapper):
             _log.error("handler_left_behind", handler=self._name, remedy="it blocks its loop; it ends with the process")
 
 
-async def _probe(plug_in: Handler) -> None:
-    """Call the hook. Version 0.1 had none, so a plug-in may use its name for an attribute or another method."""
+async def _probe_if_supported(plug_in: Handler) -> None:
+    """Call the plug-in's `probe` method, if it has one that takes no arguments.
+
+    Version 0.1 had no such hook, so an older plug-in may use the name for an attribute or an unrelated method.
+    """
     try:
         inspect.signature(plug_in.probe).bind()
     except TypeError:
@@ -226,29 +238,29 @@ async def _probe(plug_in: Handler) -> None:
 
 
 class _Call(Generic[AnswerT]):
-    """One call, which the node's loop awaits and the plug-in's loop runs."""
+    """One call to a plug-in, which runs on the plug-in's event loop and is awaited on the node's loop."""
 
     def __init__(self, work: Callable[[], Awaitable[AnswerT]]) -> None:
         self.answer: concurrent.futures.Future[AnswerT] = concurrent.futures.Future()
         self._work = work
         self._task: asyncio.Task[AnswerT] | None = None
 
-    def begin(self, there: "set[_Call[Any]]") -> None:
+    def begin(self, unfinished: "set[_Call[Any]]") -> None:
         """Start the call on the plug-in's loop, unless it was cancelled meanwhile."""
         if self.answer.cancelled():
-            there.discard(self)
+            unfinished.discard(self)
             return
         loop = asyncio.get_running_loop()
-        task = self._task = loop.create_task(self._do())
-        task.add_done_callback(lambda _: self._ended(there))
+        task = self._task = loop.create_task(self._run_work())
+        task.add_done_callback(lambda _: self._on_task_done(unfinished))
         self.answer.add_done_callback(lambda answer: self._cancel(loop) if answer.cancelled() else None)
 
-    async def _do(self) -> AnswerT:
-        if self.answer.cancelled():  # while this waited for the loop
+    async def _run_work(self) -> AnswerT:
+        if self.answer.cancelled():  # the node cancelled the call before this task got to run
             raise asyncio.CancelledError
         try:
             return await self._work()
-        except (SystemExit, KeyboardInterrupt) as error:  # which would end the loop
+        except (SystemExit, KeyboardInterrupt) as error:  # these exceptions would stop the plug-in's loop
             raise RuntimeError(f"the plug-in raised {error!r}") from error
 
     def _cancel(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -257,11 +269,12 @@ class _Call(Generic[AnswerT]):
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the call has ended
             loop.call_soon_threadsafe(self._task.cancel)
 
-    def _ended(self, there: "set[_Call[Any]]") -> None:
-        """Pass the task's result on. Runs on the plug-in's loop."""
-        there.discard(self)
+    def _on_task_done(self, unfinished: "set[_Call[Any]]") -> None:
+        """Copy the task's result to the future that the node awaits. Runs on the plug-in's loop."""
+        unfinished.discard(self)
         assert self._task is not None, "it has begun"
-        error = None if self._task.cancelled() else self._task.exception()  # retrieved even if nobody waits
+        # The exception is retrieved even if nobody is waiting, or asyncio would log it as never retrieved.
+        error = None if self._task.cancelled() else self._task.exception()
         if self._task.cancelled():
             self.answer.cancel()
         elif self.answer.set_running_or_notify_cancel():
@@ -275,14 +288,17 @@ class _Call(Generic[AnswerT]):
 
 
 async def retire(handler: Handler, successor: Handler | None) -> None:
-    """Return when the handler's calls have ended. An attempt that has only observed so far cleans with `successor`."""
+    """Redirect the handler's new calls to `successor`, and wait until its running calls have ended.
+
+    An attempt that has observed its target but not yet cleaned it therefore cleans with `successor`.
+    """
     if isinstance(handler, Retirable):
         handler.successor = successor
         await handler.idle.wait()
 
 
 class Retirable(_Wrapper, BatchHandler):
-    """Counts the calls that run, so that `retire` can take the handler out of service. Runs on the node's loop."""
+    """A wrapper that counts a handler's running calls, so that `retire` can wait for them. Runs on the node's loop."""
 
     def __init__(self, inner: Handler) -> None:
         super().__init__(inner)
@@ -293,26 +309,29 @@ class Retirable(_Wrapper, BatchHandler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        with self._current() as handler:
+        with self._use_current_handler() as handler:
             return await handler.observe(parameters)
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        with self._current() as handler:
+        with self._use_current_handler() as handler:
             return await handler.clean(call)
 
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        with self._current() as handler:
+        with self._use_current_handler() as handler:
             await observe_all([handler] * len(parameters), parameters, answer)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-        with self._current() as handler:
+        with self._use_current_handler() as handler:
             await clean_all([handler] * len(calls), calls, answer)
 
     @contextlib.contextmanager
-    def _current(self) -> Iterator[Handler]:
+    def _use_current_handler(self) -> Iterator[Handler]:
+        """Provide the handler for one call: the successor if there is one, or else the wrapped handler, counted as
+        busy.
+        """
         if self.successor is not None:
             yield self.successor
             return

@@ -1,6 +1,6 @@
-"""The leader's side of workers: programs that dial in, and delete what the leader tells them to.
+"""The leader's side of workers: external programs that connect to the cluster and carry out cleanups for it.
 
-`handler.py` names targets, `roster.py` holds the connected workers and their tasks, `assignment.py` turns one attempt
-into tasks, and `dispatch.py` matches waiting cleanups with workers. All of it is in the leader's memory: only claims
-and reports are durable. `inherited.py` takes the answers to the tasks of earlier leaders.
+`handler.py` derives targets, `roster.py` tracks the connected workers and their tasks, `assignment.py` turns one
+attempt into tasks, and `dispatch.py` matches waiting cleanups with workers. All this state is in the leader's memory:
+only claims and reports are durable. `inherited.py` handles the results of tasks that an earlier leader assigned.
 """

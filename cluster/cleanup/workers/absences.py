@@ -1,13 +1,13 @@
-"""The leader's side of `when_absent = "discard"`: records which hosts are absent, and gives up their resources.
+"""Implements `when_absent = "discard"` on the leader: records which hosts have no worker, and discards their resources.
 
-No index lists a host's timers, tickets and dead letters. So while a handler has this option, the leader reads all
-resources in rounds, one page each second. `machine/absent_hosts.py` decides which of them may go.
+No index lists a host's timers, tickets and dead letters. So while any handler has this option, the leader repeatedly
+scans all resources, one page each second. `machine/absent_hosts.py` decides which of them may be discarded.
 
 Invariants:
 
-- An absence begins when the leader notices it, and is never dated back.
-- Any Poll ends its host's absence, even a refused one (I12). That is committed before the Poll is answered, whatever
-  options this leader has, so that no later leader counts on from the old record.
+- A host's absence starts when the leader notices it, and is never backdated.
+- Any Poll from a host ends its absence, even a Poll that is refused (I12). The end is committed before the Poll is
+  answered, whatever options this leader has, so that no later leader keeps counting from the old record.
 - A new leader discards nothing until workers have had time to reconnect.
 """
 
@@ -35,19 +35,19 @@ _log = structlog.get_logger(__name__)
 
 
 class AbsenceWatch:
-    """Watches the hosts of the handlers that discard. Runs on the executor's loop."""
+    """Tracks hosts without a worker, and discards their cleanups after `absent_max`. Runs on the executor's loop."""
 
     def __init__(self, ledger: Ledger, registry: HandlerRegistry, roster: Roster) -> None:
         self._ledger = ledger
         self._registry = registry
         self._roster = roster
         self._absent_ms_max: dict[str, int] = {}
-        """The `absent_max` of each handler that discards."""
+        """The `absent_max` of each handler that has `when_absent = "discard"`."""
         self._handlers_changed = asyncio.Event()
         self._leads_since_ms = 0
 
     def read_handlers(self) -> None:
-        """Take over the options of the registry's handlers."""
+        """Reload the `when_absent` and `absent_max` options from the registry's current handlers."""
         self._absent_ms_max = {
             each.settings.name: each.handler.absent_ms_max
             for each in self._registry.handlers
@@ -59,26 +59,30 @@ class AbsenceWatch:
         self._leads_since_ms = self._ledger.clock_ms()
 
     def discards(self, handler: str) -> bool:
-        """Whether the handler has `when_absent = "discard"`."""
+        """Return True if the handler has `when_absent = "discard"`."""
         return handler in self._absent_ms_max
 
     def is_gone(self, key: HostKey) -> bool:
-        """Whether a host of a handler that discards has been absent for `absent_max`."""
-        gone_ms = self._gone_ms(key)
+        """Return True if the host has had no worker for `absent_max`, and its handler discards the cleanups of such
+        hosts.
+        """
+        gone_ms = self._discard_deadline_ms(key)
         return gone_ms is not None and gone_ms <= self._ledger.clock_ms() and not self._is_connected(key)
 
     def deadlines_ms(self) -> list[int]:
-        """The cluster times from which the absent hosts count as gone."""
-        times_ms = map(self._gone_ms, self._ledger.absent_hosts())
+        """Return, for each absent host, the cluster time from which its cleanups may be discarded."""
+        times_ms = map(self._discard_deadline_ms, self._ledger.absent_hosts())
         return [each for each in times_ms if each is not None]
 
-    async def note_heard(self, key: HostKey) -> None:
-        """End the absence of a host whose worker has called. Raises `ProposalError`."""
+    async def end_absence(self, key: HostKey) -> None:
+        """End a host's recorded absence, because one of its workers has polled. Raises `ProposalError`."""
         if key in self._ledger.absent_hosts():
-            await self._record([key], is_absent=False)
+            await self._record_absence([key], is_absent=False)
 
     async def run(self) -> None:
-        """Make rounds until it is cancelled. It rests while there is nothing to watch."""
+        """Scan the resources repeatedly until cancelled. Sleep while no handler discards and no host is recorded as
+        absent.
+        """
         while True:
             self._handlers_changed.clear()
             if self._has_work():
@@ -88,26 +92,33 @@ class AbsenceWatch:
                 await self._handlers_changed.wait()
 
     async def make_round(self, *, pause_s: float) -> None:
-        """Examine every resource once, with a pause between two pages. Drop the records that no resource needs."""
+        """Scan all resources once, to record absent hosts and discard their expired cleanups.
+
+        The scan pauses for `pause_s` between pages. Afterwards, it drops the records of hosts that no resource refers
+        to.
+        """
         if not (self._has_work() and self._ledger.features().absent_hosts):
             return
         unneeded = set(self._ledger.absent_hosts())
-        for resources in self._pages():
-            hosts = self._hosts_of(resources)
+        for resources in self._iter_resource_pages():
+            hosts = self._collect_watched_hosts(resources)
             unneeded -= hosts
             with suppress(ProposalError):  # the next round tries again
                 await self._update_records(hosts)
-                await self._discard(resources)
+                await self._discard_expired(resources)
             if len(resources) == RESOURCES_PER_PAGE:
                 await asyncio.sleep(pause_s)
         with suppress(ProposalError):
-            await self._record(unneeded, is_absent=False)
+            await self._record_absence(unneeded, is_absent=False)
 
     def _has_work(self) -> bool:
         return bool(self._absent_ms_max or self._ledger.absent_hosts())
 
-    def _pages(self) -> Iterator[Sequence[Resource]]:
-        """The resources, oldest first. It ends at those that are newer than the round, which may never stop coming."""
+    def _iter_resource_pages(self) -> Iterator[Sequence[Resource]]:
+        """Yield the resources in pages, oldest first.
+
+        The scan stops at resources that were created after it began, because new ones may never stop arriving.
+        """
         began_ms = self._ledger.clock_ms()
         after = 0
         while self._absent_ms_max:
@@ -117,7 +128,7 @@ class AbsenceWatch:
                 return
             after = page.next_after
 
-    def _hosts_of(self, resources: Iterable[Resource]) -> set[HostKey]:
+    def _collect_watched_hosts(self, resources: Iterable[Resource]) -> set[HostKey]:
         cleanups = (cleanup for each in resources for cleanup in each.cleanups_left)
         return {(each.handler, each.host) for each in cleanups if self.discards(each.handler) and each.host}
 
@@ -125,7 +136,8 @@ class AbsenceWatch:
         handler, host = key
         return host in self._roster.hosts(handler)
 
-    def _gone_ms(self, key: HostKey) -> int | None:
+    def _discard_deadline_ms(self, key: HostKey) -> int | None:
+        """Return the cluster time from which the host's cleanups may be discarded, or None if they never may."""
         record = self._ledger.absent_hosts().get(key)
         if record is None or not self.discards(record.handler):
             return None
@@ -134,18 +146,20 @@ class AbsenceWatch:
         return max(record.since_ms + absent_ms_max + 1, settled_ms)
 
     async def _update_records(self, hosts: Iterable[HostKey]) -> None:
-        """Record which of these hosts are absent. A worker may connect while that is being committed."""
+        """Record which of these hosts are absent, and undo that for any whose worker connects during the commit."""
         unconnected = [each for each in hosts if not self._is_connected(each)]
-        await self._record([each for each in unconnected if each not in self._ledger.absent_hosts()], is_absent=True)
-        await self._record(filter(self._is_connected, unconnected), is_absent=False)
+        await self._record_absence(
+            [each for each in unconnected if each not in self._ledger.absent_hosts()], is_absent=True
+        )
+        await self._record_absence(filter(self._is_connected, unconnected), is_absent=False)
 
-    async def _record(self, hosts: Iterable[HostKey], *, is_absent: bool) -> None:
+    async def _record_absence(self, hosts: Iterable[HostKey], *, is_absent: bool) -> None:
         for some in batched(sorted(hosts), OPERATIONS_PER_PROPOSAL_MAX):
             await self._ledger.propose([NoteAbsentHost(handler, host, is_absent) for handler, host in some])
 
-    async def _discard(self, resources: Iterable[Resource]) -> None:
+    async def _discard_expired(self, resources: Iterable[Resource]) -> None:
         for some in batched(resources, OPERATIONS_PER_PROPOSAL_MAX):
-            operations = [operation for each in some if (operation := self._discarding(each))]
+            operations = [operation for each in some if (operation := self._build_discard_operation(each))]
             if not (operations and self._ledger.is_leading()):
                 continue
             outcomes = await self._ledger.propose(operations)
@@ -153,8 +167,8 @@ class AbsenceWatch:
                 if not isinstance(outcome, Refused):
                     _log.info("cleanup_abandoned", namespace=each.namespace, resource=each.resource, reason=each.reason)
 
-    def _discarding(self, resource: Resource) -> DiscardAbsent | None:
-        """The operation that gives the resource up, or None if it stays."""
+    def _build_discard_operation(self, resource: Resource) -> DiscardAbsent | None:
+        """Return the operation that discards the resource's cleanup, or None if it must not be discarded."""
         cleanup = resource.cleanup
         if cleanup is None or not self.discards(cleanup.handler):
             return None

@@ -1,11 +1,12 @@
-"""Brings the calls that only the leader's executor can answer to it: those of workers, and `ListHandlers`.
+"""Routes the RPCs that only the leader's executor can answer to the leader: the workers' calls and `ListHandlers`.
 
-A follower relays them over its connection to the leader, with the grant that it has found for the caller.
+A follower relays such a call over its connection to the leader, together with the caller's grant (permissions).
 
 Invariants:
-- All these calls are harmless to repeat, so one without an answer is sent again, to whichever node leads then.
-- A relayed call does not outlast its leader: a Poll moves on at once, even if the old leader hangs.
-- Relayed calls have their own bound, so they never take a renewal's place (I12).
+
+- All these calls are idempotent, so a call without a response is sent again, to whichever node leads then.
+- A relayed call ends when its leader is deposed. A Poll moves to the new leader immediately, even if the old one hangs.
+- Relayed calls have a separate concurrency limit, so they never crowd out lease renewals (I12).
 
 Must not know: what a task is.
 """
@@ -23,7 +24,7 @@ from typing_extensions import override
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.ledger import ProposalError
-from garbagetruck.cluster.cleanup.workers.inherited import inherited_report
+from garbagetruck.cluster.cleanup.workers.inherited import build_inherited_report
 from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded, Starting
 from garbagetruck.cluster.gateway import PeerUnreachable, WorkerCalls, WorkerRefused
 from garbagetruck.cluster.machine.features import Features
@@ -38,9 +39,9 @@ from garbagetruck.v1 import cleanup_pb2, worker_pb2
 RELAYED_MAX = 4_096
 POLL_S_MAX = 10.0
 POLL_SHARE = 0.9
-"""The share of the caller's time for which a Poll waits, so that its answer arrives in time."""
+"""The share of the caller's timeout for which a Poll waits for tasks, so that its response arrives in time."""
 HANG_UP = "HangUp"
-"""In place of a method: the caller of the relayed Poll in the body is gone."""
+"""A pseudo-method by which a follower notifies the leader that the worker behind a relayed Poll has disconnected."""
 _MESSAGES: Mapping[str, tuple[type[Message], type[Message]]] = {
     "Poll": (worker_pb2.PollRequest, worker_pb2.PollResponse),
     "Begin": (worker_pb2.BeginRequest, worker_pb2.BeginResponse),
@@ -51,7 +52,10 @@ _METHODS = {request: method for method, (request, _) in _MESSAGES.items()}
 
 
 class NodeWorkerCalls(WorkerCalls):
-    """Runs on the node's main loop."""
+    """Serves workers' RPCs if this node leads, and otherwise relays them to the leader.
+
+    Runs on the node's main loop.
+    """
 
     def __init__(
         self,
@@ -73,69 +77,75 @@ class NodeWorkerCalls(WorkerCalls):
 
     @override
     async def call(self, request: Message, grant: Grant, *, timeout_s: float) -> Any:
-        async def ask(leader_id: str, remaining_s: float) -> Message:
+        async def call_leader(leader_id: str, remaining_s: float) -> Message:
             if leader_id == self._node_id:
-                return await self._serve(request, grant, remaining_s)
-            return await self._relay(leader_id, request, grant, remaining_s)
+                return await self._serve_as_leader(request, grant, remaining_s)
+            return await self._relay_to_leader(leader_id, request, grant, remaining_s)
 
-        return await self._gateway.at_leader(ask, timeout_s=timeout_s)
+        return await self._gateway.at_leader(call_leader, timeout_s=timeout_s)
 
     async def serve_relayed(self, relayed: WorkRequest) -> WorkResponse:
-        """The leader's side. Raises `OperatingError`."""
+        """Serve, on the leader, a request that a follower has relayed. Raises `OperatingError`."""
         if relayed.method == HANG_UP:
             self._executor.roster.hang_up(worker_pb2.PollRequest.FromString(relayed.body), relayed.grant)
             return WorkResponse(relayed.id)
         if relayed.method not in _MESSAGES:
             raise FeatureNotEnabled(f"the leader's version has no call {relayed.method}; upgrade it")
-        request = _MESSAGES[relayed.method][0].FromString(relayed.body)
+        request_type, _ = _MESSAGES[relayed.method]
+        request = request_type.FromString(relayed.body)
         try:
-            response = await self._serve(request, relayed.grant, relayed.timeout_ms / 1_000)
+            response = await self._serve_as_leader(request, relayed.grant, relayed.timeout_ms / 1_000)
         except WorkerRefused as error:
             return WorkResponse(relayed.id, refusal=(error.reason, error.field, error.problem))
         return WorkResponse(relayed.id, response.SerializeToString())
 
-    async def _serve(self, request: Message, grant: Grant, timeout_s: float) -> Message:
+    async def _serve_as_leader(self, request: Message, grant: Grant, timeout_s: float) -> Message:
         if not self._leadership.leading:
             raise NotLeader("this node does not lead")
         roster = self._executor.roster
         match request:
             case worker_pb2.PollRequest():
                 if request.host:
-                    await self._note_heard(request)
+                    await self._end_host_absence(request)
                 return await roster.poll(request, grant, min(POLL_S_MAX, timeout_s * POLL_SHARE))
             case worker_pb2.BeginRequest():
                 return roster.begin(request, grant)
             case worker_pb2.AnswerRequest():
-                return await self._take_answers(request, grant)
+                return await self._handle_answers(request, grant)
             case _:
                 return self._executor.listing.response(getattr(request, "host", ""))
 
-    async def _note_heard(self, request: worker_pb2.PollRequest) -> None:
+    async def _end_host_absence(self, request: worker_pb2.PollRequest) -> None:
         try:
-            await self._executor.absences.note_heard((request.handler, request.host))
+            await self._executor.absences.end_absence((request.handler, request.host))
         except ProposalError as error:
             raise NoLeader(f"the return of the host could not be recorded: {error}") from error
 
-    async def _take_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
+    async def _handle_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
+        """Pass a worker's answers to this leader's tasks, and propose reports for tasks that an earlier leader
+        assigned.
+        """
         roster = self._executor.roster
         others = [each for each in request.answers if not roster.has_task(request.worker_id, each.task_id, grant)]
         response = roster.answer(request, grant)
-        if reports := [report for each in others if (report := inherited_report(self._machine, each, grant))]:
+        inherited = (build_inherited_report(self._machine, each, grant) for each in others)
+        reports = [report for report in inherited if report]
+        if reports:
             try:
                 await self._executor.listing.ledger.propose(reports)
             except ProposalError as error:
                 raise NoLeader(f"the answers could not be recorded: {error}") from error
         return response
 
-    async def _relay(self, leader_id: str, request: Message, grant: Grant, timeout_s: float) -> Message:
-        self._check_leader_understands(leader_id)
+    async def _relay_to_leader(self, leader_id: str, request: Message, grant: Grant, timeout_s: float) -> Message:
+        self._check_leader_supports_relaying(leader_id)
         if self._relayed >= RELAYED_MAX:
             raise Overloaded(f"this node relays {RELAYED_MAX} calls of workers already; ask another one")
         method = _METHODS[type(request)]
         relayed = partial(WorkRequest, body=request.SerializeToString(), grant=replace(grant, longer=()))
         self._relayed += 1
         try:
-            answer = await self._exchange(leader_id, partial(relayed, method=method), timeout_s)
+            answer = await self._request_from_leader(leader_id, partial(relayed, method=method), timeout_s)
         except PeerUnreachable as error:
             raise NoLeader(f"the leader, {leader_id}, gave no answer: {error}") from error
         except asyncio.CancelledError:
@@ -147,11 +157,16 @@ class NodeWorkerCalls(WorkerCalls):
             self._relayed -= 1
         if answer.refusal is not None:
             raise WorkerRefused(*answer.refusal)
-        return _MESSAGES[method][1].FromString(answer.body)
+        _, response_type = _MESSAGES[method]
+        return response_type.FromString(answer.body)
 
-    async def _exchange(self, leader_id: str, build: partial[WorkRequest], timeout_s: float) -> WorkResponse:
+    async def _request_from_leader(self, leader_id: str, build: partial[WorkRequest], timeout_s: float) -> WorkResponse:
+        """Send a request to the leader and await its response.
+
+        Raise `PeerUnreachable` on a timeout or a leader change.
+        """
         response = self._mesh.request(leader_id, partial(build, timeout_ms=int(timeout_s * 1_000)))
-        deposed = asyncio.ensure_future(self._wait_deposed(leader_id))
+        deposed = asyncio.ensure_future(self._wait_for_leader_change(leader_id))
         try:
             await asyncio.wait((response, deposed), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if not response.done():
@@ -161,12 +176,15 @@ class NodeWorkerCalls(WorkerCalls):
             response.cancel()
             deposed.cancel()
 
-    async def _wait_deposed(self, leader_id: str) -> None:
+    async def _wait_for_leader_change(self, leader_id: str) -> None:
         while self._leadership.leader_id == leader_id:
             await self._leadership.wait_changed()
 
-    def _check_leader_understands(self, leader_id: str) -> None:
-        """A node of a lower level cannot decode the request, and would drop the connection."""
+    def _check_leader_supports_relaying(self, leader_id: str) -> None:
+        """Raise an error unless the leader's version supports relayed worker calls.
+
+        An older leader could not decode the request, and would drop the connection.
+        """
         leader = self._machine.member(leader_id)
         if leader is None or not leader.feature_level:
             raise Starting(f"this node does not know the version of the leader, {leader_id}, yet")

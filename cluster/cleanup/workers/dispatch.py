@@ -1,11 +1,11 @@
-"""Matches the waiting cleanups of worker handlers with workers, and gives up on those whose worker stays away.
+"""Matches the waiting cleanups of worker handlers with workers, and fails the cleanups that get no worker for too long.
 
 Invariants:
 
-- A cleanup without a worker is not read, claimed or postponed. It costs nothing, and its resource can be leased.
-- Attempts are bounded by their workers' concurrency and pace, and use none of the executor's slots. They are sent ahead
-  only while half of the handler's room is free, and no worker could start them at once. So a worker or a host that
-  hangs delays no other.
+- A cleanup without a worker is not read, claimed or postponed. It costs nothing, and its resource can still be leased.
+- Attempts are limited by their workers' concurrency and measured speed, and use none of the executor's slots. They are
+  queued at a busy worker only while half of the handler's capacity is free, and no worker could start them immediately.
+  So a worker or a host that hangs delays no other.
 - A cleanup that has been due for `absent_max` without a worker becomes a dead letter (I4), unless `absences.py` is
   going to discard it.
 
@@ -35,19 +35,22 @@ from garbagetruck.cluster.machine.model import Resource
 
 PATROL_EVERY_S = 1.0
 PATROL_HOSTS_MAX = 100
-"""How many hosts one patrol examines for overdue cleanups. The next patrol goes on from there."""
+"""The most hosts that one periodic check examines for overdue cleanups. The next check continues with the rest."""
 PASSED_OVER_MAX = 100
-"""How many cleanups that are about to be discarded a patrol reads, to find one that needs an operator."""
+"""The most cleanups of an absent host that one check reads, to find one that cannot be discarded automatically."""
 WITHOUT_WORKER_MAX = 16
-"""Attempts at once that only postpone or give up."""
+"""The most concurrent attempts that have no worker, and so only postpone or fail their cleanup."""
 NOT_COVERED = "no available worker has a grant that covers it"
 
 Choose = Callable[[Mapping[str, Iterator[Resource]], Callable[[], bool]], Iterator[Resource]]
-"""Yields cleanups from their namespaces' lists in fair order, while the condition holds and the handler may begin."""
+"""A function that yields resources fairly from per-namespace queues.
+
+It stops when the given condition returns False, or the handler may not start another attempt.
+"""
 
 
 class Line(NamedTuple):
-    """The cleanups that wait for the same workers."""
+    """The key of a queue of cleanups that all wait for the same workers."""
 
     handler: str
     host: str
@@ -56,7 +59,10 @@ class Line(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """An attempt that must be started at once. The executor calls `release` when it has ended."""
+    """A cleanup paired with the handler for its attempt.
+
+    The executor must start the attempt immediately, and call `release` when it has ended.
+    """
 
     resource: Resource
     registered: Registered
@@ -64,7 +70,7 @@ class Match:
 
 
 class Dispatcher:
-    """Runs on the executor's loop."""
+    """Assigns waiting cleanups to workers, and tracks the cleanups that have no worker. Runs on the executor's loop."""
 
     def __init__(
         self,
@@ -83,52 +89,60 @@ class Dispatcher:
         self._observe_timeout_s = observe_timeout_s
         self._monotonic_ns = monotonic_ns
         self._running: Counter[tuple[str, str]] = Counter()
-        """Attempts that have a worker, by handler and host."""
-        self._of_handler: Counter[str] = Counter()
+        """The number of running attempts that have a worker, by (handler, host)."""
+        self._running_by_handler: Counter[str] = Counter()
         self._without_worker = 0
         self._unexamined: list[tuple[str, str]] = []
-        """The handlers and hosts that are left of this round of patrols."""
+        """The (handler, host) pairs that the current round of periodic checks has yet to examine."""
         self._overdue: dict[Line, int] = {}
-        """From when on each line is given up, on the monotonic clock."""
+        """The queues with overdue cleanups and no worker, each with the monotonic time from which those are failed."""
 
-    def matches(self, registered: Registered, choose: Choose) -> Iterator[Match]:
-        """The attempts of one handler that can start now."""
+    def find_matches(self, registered: Registered, choose: Choose) -> Iterator[Match]:
+        """Yield the attempts of one handler that can start now."""
         name = registered.settings.name
         now_ns = self._monotonic_ns()
-        for line in [line for line, from_ns in self._overdue.items() if line.handler == name and from_ns <= now_ns]:
+        expired = [line for line, from_ns in self._overdue.items() if line.handler == name and from_ns <= now_ns]
+        for line in expired:
             if self._without_worker < WITHOUT_WORKER_MAX:
-                yield from self._for_giving_up(registered, line, choose)
+                yield from self._match_overdue_for_failure(registered, line, choose)
         waiting = self._ledger.waiting_by_host(name)
         hosts = self._roster.hosts(name) if isinstance(registered.handler, WorkerHandler) else ()
         for host in [each for each in hosts if each in waiting]:
-            yield from self._for_workers(registered, host, choose)
+            yield from self._match_with_workers(registered, host, choose)
 
-    def waiting_for_worker(self, handler: str) -> int:
-        """How many of a worker handler's cleanups have no worker. Its cost does not grow with the absent hosts."""
+    def count_waiting_for_worker(self, handler: str) -> int:
+        """Return how many of a handler's waiting cleanups have no available worker.
+
+        The cost does not grow with the number of absent hosts.
+        """
         attended = sum(
             number
             for host in self._roster.hosts(handler)
             for namespace, number in self._ledger.waiting_by_namespace(handler, host).items()
-            if self._is_attended(Line(handler, host, namespace))
+            if self._has_available_worker(Line(handler, host, namespace))
         )
         return self._ledger.waiting_counts().get(handler, 0) - attended
 
-    def discards_unattended(self, handler: str) -> bool:
-        """Whether the handler's waits for a worker end by themselves, through `when_absent`.
+    def discards_cleanups_without_worker(self, handler: str) -> bool:
+        """Return True if `when_absent` will discard all of the handler's cleanups that lack a worker, without an
+        operator.
 
-        They do not if a connected worker cannot take its host's cleanups, for example because of its grant.
+        That is not so if a connected worker cannot take its host's cleanups, for example because of its grant.
         """
         if not (self._absences.discards(handler) and self._ledger.features().absent_hosts):
             return False
         return all(
-            self._is_attended(Line(handler, host, namespace))
+            self._has_available_worker(Line(handler, host, namespace))
             for host in self._roster.hosts(handler)
             for namespace, number in self._ledger.waiting_by_namespace(handler, host).items()
             if number
         )
 
-    def patrol(self) -> bool:
-        """Examine some hosts for cleanups that have waited too long. Return whether any are known."""
+    def check_for_overdue(self) -> bool:
+        """Check the next few hosts for cleanups that have waited too long for a worker.
+
+        Return True if any are known.
+        """
         if not self._unexamined:
             names = self._registry.names
             self._unexamined = [(name, host) for name in names for host in self._ledger.waiting_by_host(name)]
@@ -139,70 +153,76 @@ class Dispatcher:
             from_ns = self._monotonic_ns() + min(absent_ms_max, SETTLE_MS_MAX) * NS_PER_MS
             for namespace, waiting in self._ledger.waiting(handler, host).items():
                 line = Line(handler, host, namespace)
-                if not self._is_attended(line) and any(self._overdue_of(line, waiting, absent_ms_max)):
+                if not self._has_available_worker(line) and any(self._filter_overdue(line, waiting, absent_ms_max)):
                     self._overdue.setdefault(line, from_ns)
         return bool(self._overdue)
 
-    def forget(self) -> None:
-        """A new leadership knows nothing of absences."""
+    def reset(self) -> None:
+        """Clear what is known about overdue cleanups, so that the next term as leader starts afresh."""
         self._unexamined.clear()
         self._overdue.clear()
 
     # -- with a worker ----------------------------------------------------------------------------------------
 
-    def _for_workers(self, registered: Registered, host: str, choose: Choose) -> Iterator[Match]:
+    def _match_with_workers(self, registered: Registered, host: str, choose: Choose) -> Iterator[Match]:
+        """Yield a match for each waiting cleanup of this host that one of its workers can take now."""
         name = registered.settings.name
         workers = self._roster.hosts(registered.settings.name)[host]
         slots_max = registered.settings.slots_max or SLOTS_MAX
         available = [each for each in workers if each.is_available]
         ahead = {each: each.ahead for each in available}
 
-        def takes_more(worker: Worker) -> bool:
+        def has_room(worker: Worker) -> bool:
             if (free := worker.free) > 0:
                 return True
-            is_half_free = 2 * self._running[name, host] < slots_max and 2 * self._of_handler[name] < SLOTS_MAX
+            is_half_free = 2 * self._running[name, host] < slots_max and 2 * self._running_by_handler[name] < SLOTS_MAX
             return is_half_free and free + ahead[worker] > 0
 
-        def more() -> bool:
-            return self._running[name, host] < slots_max and any(map(takes_more, available))
+        def any_worker_has_room() -> bool:
+            return self._running[name, host] < slots_max and any(map(has_room, available))
 
-        def while_room(namespace: str, waiting: Iterator[Resource]) -> Iterator[Resource]:
+        def take_while_room(namespace: str, waiting: Iterator[Resource]) -> Iterator[Resource]:
             entering = [each for each in available if each.grant.enters(namespace)]
-            return itertools.takewhile(lambda _: any(map(takes_more, entering)), waiting)
+            return itertools.takewhile(lambda _: any(map(has_room, entering)), waiting)
 
-        if not more():
+        if not any_worker_has_room():
             return
-        lines = {key: while_room(key, each) for key, each in self._ledger.waiting(name, host).items()}
-        for resource in choose(lines, more):
-            covering = [each for each in available if covers(each.grant, resource)]
-            if worker := max(filter(takes_more, covering), key=_readiness, default=None):
+        lines = {key: take_while_room(key, each) for key, each in self._ledger.waiting(name, host).items()}
+        for resource in choose(lines, any_worker_has_room):
+            covering = [each for each in available if grant_covers_cleanup(each.grant, resource)]
+            worker = max(filter(has_room, covering), key=_worker_preference_key, default=None)
+            if worker is not None:
                 yield self._assign(registered, worker, resource)
             elif not covering and self._without_worker < WITHOUT_WORKER_MAX:
-                yield self._without(registered, resource, NotYet(NOT_COVERED))
+                yield self._match_without_worker(registered, resource, NotYet(NOT_COVERED))
             else:
-                lines[resource.namespace] = iter(())  # skipping it would mean reading the whole backlog
+                # Stop reading this namespace. Skipping only this resource could mean reading its whole backlog.
+                lines[resource.namespace] = iter(())
 
     def _assign(self, registered: Registered, worker: Worker, resource: Resource) -> Match:
-        self._count(worker, 1)
-        self._roster.note_served(worker)
+        self._adjust_attempt_counts(worker, 1)
+        self._roster.mark_host_served(worker)
         assignment = Assignment(registered.handler, self._roster, worker, resource, self._observe_timeout_s)
-        return _match(resource, registered, assignment, partial(self._count, worker, -1))
+        return _build_match(resource, registered, assignment, partial(self._adjust_attempt_counts, worker, -1))
 
-    def _count(self, worker: Worker, change: int) -> None:
+    def _adjust_attempt_counts(self, worker: Worker, change: int) -> None:
         key = (worker.offer.handler, worker.offer.host)
         worker.attempts += change
-        self._of_handler[worker.offer.handler] += change
+        self._running_by_handler[worker.offer.handler] += change
         self._running[key] += change
         if not self._running[key]:
             del self._running[key]
 
-    # -- without one ------------------------------------------------------------------------------------------
+    # -- without a worker -------------------------------------------------------------------------------------
 
-    def _for_giving_up(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
+    def _match_overdue_for_failure(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
+        """Yield attempts that turn a queue's overdue cleanups into dead letters, unless a worker has become
+        available.
+        """
         absent_ms_max = self._absent_ms_max(line.handler, line.host) or 0
         waiting = self._ledger.waiting(line.handler, line.host).get(line.namespace, iter(()))
-        overdue = self._overdue_of(line, waiting, absent_ms_max)
-        if self._is_attended(line) or (first := next(overdue, None)) is None:
+        overdue = self._filter_overdue(line, waiting, absent_ms_max)
+        if self._has_available_worker(line) or (first := next(overdue, None)) is None:
             del self._overdue[line]
             return
         whose = f"the host {line.host}" if line.host else f"the handler {line.handler}"
@@ -212,28 +232,40 @@ class Dispatcher:
         )
         lines = {line.namespace: itertools.chain((first,), overdue)}
         for resource in choose(lines, lambda: self._without_worker < WITHOUT_WORKER_MAX):
-            yield self._without(registered, resource, ObservationError(error, retryable=False, of_target=True))
+            yield self._match_without_worker(
+                registered, resource, ObservationError(error, retryable=False, of_target=True)
+            )
 
-    def _without(self, registered: Registered, resource: Resource, answer: NotYet | ObservationError) -> Match:
+    def _match_without_worker(
+        self, registered: Registered, resource: Resource, answer: NotYet | ObservationError
+    ) -> Match:
+        """Return a match whose attempt has no worker, and only raises `answer` to postpone or fail the cleanup."""
+
         def release() -> None:
             self._without_worker -= 1
 
         self._without_worker += 1
-        return _match(resource, registered, NoWorker(registered.handler, answer), release)
+        return _build_match(resource, registered, NoWorker(registered.handler, answer), release)
 
-    def _is_attended(self, line: Line) -> bool:
+    def _has_available_worker(self, line: Line) -> bool:
         workers = self._roster.hosts(line.handler).get(line.host, ())
         return any(each.is_available and each.grant.enters(line.namespace) for each in workers)
 
     def _absent_ms_max(self, handler: str, host: str) -> int | None:
-        """None if these cleanups need no worker. A host's cleanups are stranded if their handler changed its kind."""
+        """Return how long these cleanups may wait for a worker, or None if they need no worker.
+
+        The result is 0 for a host's cleanups whose handler has changed to another kind, since no worker can ever run
+        them.
+        """
         registered = self._registry.find(handler)
         if registered is not None and isinstance(registered.handler, WorkerHandler):
             return registered.handler.absent_ms_max
         return 0 if host else None
 
-    def _overdue_of(self, line: Line, waiting: Iterator[Resource], absent_ms_max: int) -> Iterator[Resource]:
-        """Those of a line's cleanups that become dead letters unless a worker attends to them."""
+    def _filter_overdue(self, line: Line, waiting: Iterator[Resource], absent_ms_max: int) -> Iterator[Resource]:
+        """Return the cleanups in a queue that have waited so long that they become dead letters unless a worker takes
+        them.
+        """
         due_before_ms = self._ledger.clock_ms() - absent_ms_max
         overdue = itertools.takewhile(lambda each: each.due_ms <= due_before_ms, waiting)
         is_host_absent = bool(line.host) and line.host not in self._roster.hosts(line.handler)
@@ -244,16 +276,21 @@ class Dispatcher:
         return (each for each in itertools.islice(overdue, PASSED_OVER_MAX) if only_host(each) is None)
 
 
-def _match(resource: Resource, registered: Registered, stand_in: StandIn, release: Callable[[], None]) -> Match:
+def _build_match(resource: Resource, registered: Registered, stand_in: StandIn, release: Callable[[], None]) -> Match:
     return Match(resource, Registered(registered.settings, stand_in), release)
 
 
-def covers(grant: Grant, resource: Resource) -> bool:
+def grant_covers_cleanup(grant: Grant, resource: Resource) -> bool:
+    """Return True if a worker with this grant may clean the resource and its target."""
     assert resource.cleanup is not None, "a due resource has a cleanup"
     return grant.covers(resource.namespace, resource.name) and grant.may_clean(resource.cleanup.target)
 
 
-def _readiness(worker: Worker) -> tuple[bool, bool, int]:
-    """Starting at once is better than waiting. A worker between two Polls may just have died."""
+def _worker_preference_key(worker: Worker) -> tuple[bool, bool, int]:
+    """Return a sort key that is highest for the worker that should get the next attempt.
+
+    A worker with free capacity is best. Next comes one with an open Poll, because a worker between two Polls may have
+    died.
+    """
     free = worker.free
     return free > 0, worker.poll is not None, free

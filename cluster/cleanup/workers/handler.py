@@ -1,6 +1,7 @@
-"""The `worker` handler: its options, and the targets of its cleanups.
+"""The `worker` handler, which validates its options and derives the targets of cleanups that external workers run.
 
-Its parameters are `path` and `host` only. Any other could change what is deleted without changing what is owned.
+A cleanup's only parameters are `path` and `host`. Any other parameter could change what is deleted without changing the
+target that the resource owns.
 
 Must not know: which workers are connected.
 """
@@ -25,7 +26,7 @@ DISCARD = "discard"
 
 
 class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """docs/guides/workers.md describes them."""
+    """The options of a `worker` handler. docs/guides/workers.md describes them."""
 
     per_host: bool = False
     absent_max: str = "7d"
@@ -34,7 +35,11 @@ class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
 
 class WorkerHandler(Handler):
-    """It runs no attempt itself: the executor gives each to an `Assignment`. Raises `HandlerSettingsError`."""
+    """The handler for cleanups that external workers carry out.
+
+    It only derives targets: the executor runs each attempt through an `Assignment`. The constructor raises
+    `HandlerSettingsError` for invalid options.
+    """
 
     scheme: ClassVar[str] = WORKER_SCHEME
 
@@ -56,10 +61,10 @@ class WorkerHandler(Handler):
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         if not self.per_host:
             check_keys(parameters, ("path",), "give `path` alone; `host` needs a handler with `per_host = true`")
-            return worker_prefix(self._name) + _checked_path(parameters)
+            return worker_prefix(self._name) + _get_validated_path(parameters)
         check_keys(parameters, ("path", "host"), "give `path` and `host`")
         host = parameters.get("host", "")
-        path = _checked_path(parameters)
+        path = _get_validated_path(parameters)
         if not HOST_FORM.fullmatch(host):
             problem = "is not the id of a host" if host else "is missing"
             raise InvalidParametersError("host", problem, "give the id that the worker has stored in its root")
@@ -86,8 +91,11 @@ def _check_when_absent(name: str, options: WorkerOptions) -> None:
         raise HandlerSettingsError(name, "when_absent", problem, remedy)
 
 
-def _checked_path(parameters: Mapping[str, str]) -> str:
-    """A path reaches commands as it is, so it must not look like an option, or lead out of a folder."""
+def _get_validated_path(parameters: Mapping[str, str]) -> str:
+    """Return the `path` parameter, or raise `InvalidParametersError` if it is unsafe.
+
+    Workers pass the path to commands unchanged, so it must not look like an option or escape from a folder.
+    """
     path = parameters.get("path", "")
     if not path:
         raise InvalidParametersError("path", "is missing or empty", "name what to delete, as in carts/42")

@@ -1,7 +1,7 @@
-"""Turns the answer to an earlier leader's task into a report, so that a long attempt survives an election.
+"""Converts a worker's answer to an earlier leader's task into a report, so that a long attempt survives an election.
 
-The id of a CLEAN task names its claim. An answer counts only while that very claim is open, and only from a worker
-whose grant covers the target.
+The id of a CLEAN task identifies its claim. An answer is accepted only while that claim is still open, and only from a
+worker whose grant covers the target.
 
 Must not know: which workers are connected, how a report is proposed.
 """
@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.cleanup.attempt import idempotency_key
-from garbagetruck.cluster.cleanup.reports import keep_report_of, not_attempted, report_of
-from garbagetruck.cluster.cleanup.workers.assignment import claim_task_id, reason_of, result_of
-from garbagetruck.cluster.cleanup.workers.dispatch import covers
+from garbagetruck.cluster.cleanup.reports import build_keep_report, build_not_attempted_report, report_of
+from garbagetruck.cluster.cleanup.workers.assignment import claim_task_id, format_worker_reason, result_of
+from garbagetruck.cluster.cleanup.workers.dispatch import grant_covers_cleanup
 from garbagetruck.cluster.handlers.interface import Keep
 from garbagetruck.cluster.machine.cleanups import OUTCOMES
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, CleanupSpec, ResourceKey, ResourceState
@@ -28,29 +28,32 @@ _GENERATION = re.compile(r"[0-9a-f]{1,14}(?=\.)")
 _log = structlog.get_logger(__name__)
 
 
-def inherited_report(machine: Queries, answer: worker_pb2.TaskAnswer, grant: Grant) -> ReportCleanup | None:
-    """None unless the answer belongs to an open claim of an earlier leader."""
-    if not machine.features.long_claims or (generation := _GENERATION.match(answer.task_id)) is None:
+def build_inherited_report(machine: Queries, answer: worker_pb2.TaskAnswer, grant: Grant) -> ReportCleanup | None:
+    """Return the report for a worker's answer to an open claim of an earlier leader, or None for any other answer."""
+    if not machine.features.long_claims or (id_prefix := _GENERATION.match(answer.task_id)) is None:
         return None
-    for resource in machine.cleanups(None, [ResourceState.CLAIMED], int(generation[0], 16) - 1, 1).items:
+    generation = int(id_prefix[0], 16)
+    for resource in machine.cleanups(None, [ResourceState.CLAIMED], generation - 1, 1).items:
         claim = resource.claim
         cleanup = resource.cleanup
         assert claim is not None, "a claimed resource has its claim"
         assert cleanup is not None, "what is claimed has a cleanup"
         key = idempotency_key(machine.cluster_id, *resource.key, resource.generation, resource.step)
-        is_meant = answer.task_id == claim_task_id(resource.generation, claim.token, key)
+        is_same_claim = answer.task_id == claim_task_id(resource.generation, claim.token, key)
         is_inherited = claim.epoch != machine.epoch and cleanup.target.startswith(f"{WORKER_SCHEME}:")
-        if is_meant and is_inherited and covers(grant, resource):
-            return _report_of(resource.key, cleanup, claim.token, answer)
+        if is_same_claim and is_inherited and grant_covers_cleanup(grant, resource):
+            return _convert_answer_to_report(resource.key, cleanup, claim.token, answer)
     return None
 
 
-def _report_of(key: ResourceKey, cleanup: CleanupSpec, token: int, answer: worker_pb2.TaskAnswer) -> ReportCleanup:
-    reason = reason_of(answer, "a worker of an earlier leader")
+def _convert_answer_to_report(
+    key: ResourceKey, cleanup: CleanupSpec, token: int, answer: worker_pb2.TaskAnswer
+) -> ReportCleanup:
+    reason = format_worker_reason(answer, "a worker of an earlier leader")
     if answer.outcome == worker_pb2.TASK_OUTCOME_NOT_STARTED:
-        return not_attempted(key, token, "its worker did not begin the cleanup")
+        return build_not_attempted_report(key, token, "its worker did not begin the cleanup")
     if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
-        return keep_report_of(key, token, Keep(reason))
+        return build_keep_report(key, token, Keep(reason))
     result = result_of(answer, reason)
     report = replace(report_of(key, token, result), removed_bytes=result.removed_bytes)
     if (outcome := OUTCOMES.get(report.result)) is not None:

@@ -1,13 +1,15 @@
-"""The workers that are connected to the leader, and their tasks: the leader's half of worker.proto.
+"""Tracks the workers that are connected to the leader, and their tasks. This is the leader's half of worker.proto.
+
+A worker calls Poll to get tasks, Begin for permission to delete, and Answer to return results.
 
 Invariants:
 
-- A task belongs to one worker. Nobody else is sent it, may begin it, or can answer it.
+- A task belongs to one worker. No other worker receives it, may begin it, or can answer it.
 - Begin is granted only while the attempt may proceed (I1, I8), and while the caller's grant covers the target.
-- A task that ends without a Begin has had no effect. A begun one ends only by its answer or its attempt's end: a worker
-  that has lost its connection may still be at work.
-- While two machines use one host id, neither is given a task. One of them would find everything "already gone".
-- Every message may be lost or repeated. A Poll lists what the worker holds, and is sent whatever is missing.
+- A task that ends without a Begin has deleted nothing. A task that has begun ends only with its answer or with its
+  attempt, because a worker that has lost its connection may still be deleting.
+- While two machines use the same host id, neither gets a task. One of them would report everything as "already gone".
+- Every message may be lost or repeated. A Poll lists the tasks that the worker holds, and gets the missing ones.
 
 Must not know: claims, which cleanup comes next.
 """
@@ -31,29 +33,35 @@ from garbagetruck.v1 import worker_pb2
 
 WORKERS_MAX = 2_000
 ABSENT_AFTER_S = 3.0
-"""A worker without a Poll for this long is absent."""
+"""How long a worker may go without a Poll before the leader considers it disconnected."""
 SETTLE_MS_MAX = 30_000
-"""How long a leader lets workers reconnect to it, before it gives up any of their cleanups."""
+"""How long a leader waits for workers to reconnect before it fails or discards any of their cleanups."""
 CONTESTED_S = 10.0
-"""A host gets no tasks for this long after another machine has offered its id."""
+"""How long a host gets no tasks after a worker on another machine has tried to use the same host id."""
 OVERTAKEN_S = 2.0
-"""An Answer can overtake a Poll that still lists its task. A task that is listed later than this really runs on."""
+"""How long after a task's Answer a Poll that still lists the task is assumed to have been sent earlier.
+
+A task that is listed later than this is really still running.
+"""
 ENDED_MAX = 10_000
 
 _log = structlog.get_logger(__name__)
 
 WorkerKey = tuple[str, str]
-"""The name of a worker's grant, and its own id. One grant cannot speak for the worker of another."""
+"""A worker's key: (name of its grant, its own id).
+
+Including the grant keeps one grant from acting as another's worker.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class WorkerTask:
-    """One question to one worker."""
+    """A request to one worker to observe or to clean a target."""
 
     message: worker_pb2.Task
     target: str
     remaining_s: Callable[[], float] = lambda: 0.0
-    """How long it may still take effect."""
+    """Returns for how many more seconds the worker may delete under this task."""
     begun: bool = False
     answer: asyncio.Future[worker_pb2.TaskAnswer | None] = field(default_factory=asyncio.Future)
     timer: asyncio.TimerHandle | None = None
@@ -62,49 +70,59 @@ class WorkerTask:
         return grant.covers(self.message.namespace, self.message.resource) and grant.may_clean(self.target)
 
     def withdraw(self) -> None:
-        """End it as not started, unless it has begun."""
+        """Finish the task with the outcome NOT_STARTED, unless the worker has already begun or answered it."""
         if not self.begun and not self.answer.done():
             self.answer.set_result(worker_pb2.TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_NOT_STARTED))
 
-    def time_out(self, answer_by_s: float) -> None:
-        """The time to begin is over. A task that has begun ends without an answer at `answer_by_s`."""
+    def on_begin_timeout(self, answer_by_s: float) -> None:
+        """Withdraw the task if the worker has not begun it in time.
+
+        Otherwise wait for its answer until `answer_by_s`.
+        """
         self.withdraw()
         if not self.answer.done():
-            self.timer = asyncio.get_running_loop().call_at(answer_by_s, self._give_up)
+            self.timer = asyncio.get_running_loop().call_at(answer_by_s, self._on_answer_timeout)
 
-    def _give_up(self) -> None:
+    def _on_answer_timeout(self) -> None:
         if not self.answer.done():
             self.answer.set_result(None)
 
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """A worker, from its first Poll until it is absent."""
+    """The leader's record of a connected worker, from its first Poll until it leaves or stops polling."""
 
     key: WorkerKey
     offer: worker_pb2.PollRequest
-    """Its first Poll."""
+    """The worker's first Poll request, which states its name, handler, host and capabilities."""
     grant: Grant
     attempts: int = 0
-    """How many attempts are assigned to it."""
+    """The number of attempts that are assigned to the worker."""
     tasks: dict[str, WorkerTask] = field(default_factory=dict)
     held: set[str] = field(default_factory=set)
-    """The ids that it holds."""
+    """The ids of the tasks that the worker reported holding in its latest Poll, and has not answered since."""
     strays: set[str] = field(default_factory=set)
-    """Those of them that are not in `tasks`: they are overdue, or came from an earlier leader."""
+    """The ids of the tasks that the worker holds but `tasks` lacks: they timed out, or came from an earlier leader."""
     ended: OrderedDict[str, float] = field(default_factory=OrderedDict)
-    """Ids that it has just answered, each with the time until which a Poll that lists it counts as overtaken."""
+    """The ids of recently ended tasks, each with the time until which a Poll that still lists it is treated as
+    stale.
+    """
     pace: Pace = field(default_factory=Pace)
     contested_until_s: float = 0.0
     busy_until_s: float = 0.0
-    """Until then, the tasks that it brought along may be within their deadlines."""
+    """The time until which the tasks that the worker already held when it connected may still be within their
+    deadlines.
+    """
     poll: asyncio.Event | None = None
-    """Ends its open Poll."""
+    """The event that ends the worker's open Poll, or None if no Poll is open."""
     absence: asyncio.TimerHandle | None = None
+    """The timer that removes the worker if it does not poll again."""
 
     @property
     def free(self) -> int:
-        """How many more attempts it could start at once. Negative while some have to wait."""
+        """The number of further attempts that the worker could start now. It is negative while attempts are queued at
+        it.
+        """
         return self.offer.concurrency - self.attempts - len(self.strays)
 
     @property
@@ -113,33 +131,38 @@ class Worker:
 
     @property
     def ahead(self) -> int:
-        """How many attempts may wait at the worker."""
+        """The number of attempts that may be queued at the worker beyond its concurrency."""
         return self.pace.ahead(self.offer.concurrency, asyncio.get_running_loop().time())
 
     @property
     def is_contested(self) -> bool:
+        """True if a worker on another machine has recently tried to use this worker's host id."""
         return self.contested_until_s > asyncio.get_running_loop().time()
 
     @property
     def is_available(self) -> bool:
-        """False while it is contested, or while calls that have overrun their deadlines fill it."""
-        is_sound = self.attempts > 0 or self.free > 0 or self.busy_until_s > asyncio.get_running_loop().time()
-        return is_sound and not self.is_contested
+        """True if the worker may get tasks: its host id is not in dispute, and timed-out tasks do not fill all its
+        capacity.
+        """
+        is_responsive = self.attempts > 0 or self.free > 0 or self.busy_until_s > asyncio.get_running_loop().time()
+        return is_responsive and not self.is_contested
 
-    def note_held(self, task_ids: Iterable[str]) -> None:
-        self._forget_ended(asyncio.get_running_loop().time())
+    def record_held_tasks(self, task_ids: Iterable[str]) -> None:
+        """Record which tasks the worker reports holding, ignoring those that have just ended."""
+        self._prune_ended_tasks(asyncio.get_running_loop().time())
         self.held = {each for each in task_ids if each not in self.ended}
         self.strays = self.held.difference(self.tasks)
 
-    def note_ended(self, task_ids: Sequence[str]) -> None:
+    def record_ended_tasks(self, task_ids: Sequence[str]) -> None:
+        """Record that these tasks have ended, so that a delayed Poll that still lists them is not believed."""
         now_s = asyncio.get_running_loop().time()
         self.held.difference_update(task_ids)
         self.strays.difference_update(task_ids)
         for each in task_ids:
             self.ended.setdefault(each, now_s + OVERTAKEN_S)
-        self._forget_ended(now_s)
+        self._prune_ended_tasks(now_s)
 
-    def _forget_ended(self, now_s: float) -> None:
+    def _prune_ended_tasks(self, now_s: float) -> None:
         while self.ended and (len(self.ended) > ENDED_MAX or next(iter(self.ended.values())) < now_s):
             self.ended.popitem(last=False)
 
@@ -147,58 +170,70 @@ class Worker:
         if self.poll is not None:
             self.poll.set()
 
-    def unsent(self) -> list[worker_pb2.Task]:
+    def list_unsent_tasks(self) -> list[worker_pb2.Task]:
+        """Return the pending tasks that the worker does not hold yet, and that its grant allows."""
         waiting = (task for task_id, task in self.tasks.items() if task_id not in self.held and not task.begun)
         return [each.message for each in waiting if not each.answer.done() and each.is_covered_by(self.grant)]
 
 
 class Roster:
-    """Runs on the executor's loop. The API has checked the requests. Each call raises `NotLeader` while closed.
+    """The workers that are connected to the leader, and the implementation of their RPCs. Runs on the executor's loop.
 
-    `on_room` is called when a worker may be able to take more.
+    The API has already validated the requests. Each RPC raises `NotLeader` while the roster is closed. `on_room` is
+    called when a worker may have capacity for more tasks.
     """
 
     def __init__(self, registry: HandlerRegistry, on_room: Callable[[], None]) -> None:
         self._registry = registry
         self._on_room = on_room
         self._id_prefix = ""
-        """Empty while this node does not lead."""
+        """The prefix of the task ids in this term as leader. It is empty while this node does not lead."""
         self._numbers = itertools.count(1)
         self._workers: dict[WorkerKey, Worker] = {}
         self._by_host: dict[str, dict[str, list[Worker]]] = {}
         self._tasks: dict[tuple[WorkerKey, str], WorkerTask] = {}
-        """Begun tasks outlast their worker's place on the roster."""
+        """All open tasks, by (worker, task id). A task that has begun stays here even after its worker is removed."""
 
     def open(self, id_prefix: str) -> None:
-        """Accept workers. No other leadership of any cluster may have used `id_prefix`."""
+        """Start accepting workers. `id_prefix` starts each task id, and must be unique among all leaders of all
+        clusters.
+        """
         self._id_prefix = id_prefix
 
     def close(self) -> None:
         """Forget all workers, and end their Polls."""
         self._id_prefix = ""
         for worker in list(self._workers.values()):
-            self._remove(worker)
+            self._remove_worker(worker)
 
     def hosts(self, handler: str) -> Mapping[str, list[Worker]]:
-        """A handler's workers by host, which is empty unless it is `per_host`. The host served longest ago is first."""
+        """Return a handler's workers by host, with the least recently served host first.
+
+        The host is "" unless the handler is `per_host`.
+        """
         return self._by_host.get(handler, {})
 
-    def note_served(self, worker: Worker) -> None:
+    def mark_host_served(self, worker: Worker) -> None:
+        """Move the worker's host to the end of its handler's round-robin order."""
         hosts = self._by_host[worker.offer.handler]
         hosts[worker.offer.host] = hosts.pop(worker.offer.host)
 
-    async def ask(
+    async def send_task(
         self, worker: Worker, task: WorkerTask, *, begin_within_s: float, answer_within_s: float
     ) -> worker_pb2.TaskAnswer | None:
-        """Send a task, and wait for its answer. It is withdrawn unless it is begun or answered in time.
+        """Send a task to a worker, and wait for its answer.
 
-        Return None if it was begun, and not answered in time.
+        The task is withdrawn if the worker neither begins nor answers it within `begin_within_s`. Return None if the
+        worker began the task, but did not answer within `answer_within_s`.
         """
         loop = asyncio.get_running_loop()
-        task_id = task.message.id = task.message.id or f"{self._id_prefix}-{next(self._numbers)}"
+        if not task.message.id:
+            task.message.id = f"{self._id_prefix}-{next(self._numbers)}"
+        task_id = task.message.id
         worker.tasks[task_id] = self._tasks[worker.key, task_id] = task
         present = self._workers.get(worker.key) is worker
-        task.timer = loop.call_later(begin_within_s if present else 0, task.time_out, loop.time() + answer_within_s)
+        delay_s = begin_within_s if present else 0
+        task.timer = loop.call_later(delay_s, task.on_begin_timeout, loop.time() + answer_within_s)
         worker.end_poll()
         try:
             return await task.answer
@@ -211,49 +246,59 @@ class Roster:
     # -- the workers' calls -----------------------------------------------------------------------------------
 
     async def poll(self, request: worker_pb2.PollRequest, grant: Grant, wait_s: float) -> worker_pb2.PollResponse:
-        """Raises `WorkerRefused`, `Overloaded`."""
+        """Handle a Poll: register the worker if it is new, and wait up to `wait_s` for tasks to return to it.
+
+        A concurrency of 0 means that the worker is leaving. Raises `WorkerRefused` or `Overloaded`.
+        """
         self._require_open()
         worker = self._workers.get((grant.name, request.worker_id))
         if not request.concurrency:
             if worker is not None:
-                self._remove(worker, "it has left")
+                self._remove_worker(worker, "it has left")
             return worker_pb2.PollResponse()
         self._check_handler(request)
         if worker is None:
-            worker = self._admit(request, grant)
+            worker = self._register_worker(request, grant)
             wait_s = 0
         elif (request.handler, request.host) != (worker.offer.handler, worker.offer.host):
             raise WorkerRefused(
                 "INVALID_ARGUMENT", "worker_id", "has another handler or host; draw one for each worker"
             )
-        worker.note_held(request.held)
-        worker.offer.concurrency, worker.grant = request.concurrency, grant
+        worker.record_held_tasks(request.held)
+        worker.offer.concurrency = request.concurrency
+        worker.grant = grant
         self._on_room()
         await self._wait_for_tasks(worker, wait_s)
         self._require_open()
-        return worker_pb2.PollResponse(tasks=worker.unsent())
+        return worker_pb2.PollResponse(tasks=worker.list_unsent_tasks())
 
     def hang_up(self, request: worker_pb2.PollRequest, grant: Grant) -> None:
-        """End a Poll that another node has relayed, and whose caller is gone."""
+        """End a Poll that another node has relayed, because its worker has disconnected."""
         if (worker := self._workers.get((grant.name, request.worker_id))) is not None:
             worker.end_poll()
 
     def begin(self, request: worker_pb2.BeginRequest, grant: Grant) -> worker_pb2.BeginResponse:
+        """Handle a Begin: return for each task how many milliseconds the worker may delete, or 0 if it must not."""
         self._require_open()
         key = (grant.name, request.worker_id)
         worker = self._workers.get(key)
         may_begin = worker is not None and not worker.is_contested
-        remaining_ms = [_begin(self._find(key, each, grant), may_begin=may_begin) for each in request.task_ids]
-        self._note_ended(key, [each for each, left in zip(request.task_ids, remaining_ms, strict=True) if not left])
+        remaining_ms = [
+            _try_begin_task(self._find_open_task(key, each, grant), may_begin=may_begin) for each in request.task_ids
+        ]
+        self._record_ended_tasks(
+            key, [each for each, left in zip(request.task_ids, remaining_ms, strict=True) if not left]
+        )
         return worker_pb2.BeginResponse(remaining_ms=remaining_ms)
 
     def answer(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
+        """Handle an Answer: pass each result to the attempt that is waiting for it."""
         self._require_open()
         key = (grant.name, request.worker_id)
         for answer in request.answers:
-            if (task := self._find(key, answer.task_id, grant)) is not None:
+            if (task := self._find_open_task(key, answer.task_id, grant)) is not None:
                 task.answer.set_result(answer)
-        self._note_ended(key, [each.task_id for each in request.answers])
+        self._record_ended_tasks(key, [each.task_id for each in request.answers])
         return worker_pb2.AnswerResponse()
 
     def has_task(self, worker_id: str, task_id: str, grant: Grant) -> bool:
@@ -263,19 +308,22 @@ class Roster:
         if not self._id_prefix:
             raise NotLeader("this node does not lead")
 
-    def _find(self, key: WorkerKey, task_id: str, grant: Grant) -> WorkerTask | None:
+    def _find_open_task(self, key: WorkerKey, task_id: str, grant: Grant) -> WorkerTask | None:
         task = self._tasks.get((key, task_id))
         return task if task is not None and not task.answer.done() and task.is_covered_by(grant) else None
 
-    def _note_ended(self, key: WorkerKey, task_ids: Sequence[str]) -> None:
+    def _record_ended_tasks(self, key: WorkerKey, task_ids: Sequence[str]) -> None:
         if (worker := self._workers.get(key)) is not None:
             if not worker.strays.isdisjoint(task_ids):
                 self._on_room()
-            worker.note_ended(task_ids)
+            worker.record_ended_tasks(task_ids)
 
-    # -- coming and going -------------------------------------------------------------------------------------
+    # -- connecting and disconnecting -------------------------------------------------------------------------
 
     def _check_handler(self, request: worker_pb2.PollRequest) -> None:
+        """Raise `WorkerRefused` unless the Poll names a worker handler, and has a host exactly if that is
+        `per_host`.
+        """
         name = request.handler
         registered = self._registry.find(request.handler)
         if registered is None:
@@ -290,11 +338,15 @@ class Roster:
             problem = f"{name!r} is not `per_host`, so its leases name no root; use a handler with `per_host = true`"
             raise WorkerRefused("INVALID_ARGUMENT", "host", problem)
 
-    def _admit(self, request: worker_pb2.PollRequest, grant: Grant) -> Worker:
+    def _register_worker(self, request: worker_pb2.PollRequest, grant: Grant) -> Worker:
+        """Register a new worker.
+
+        Raise an error if another machine uses its host id, or if there are too many workers.
+        """
         others = self.hosts(request.handler).get(request.host, [])
         if others and others[0].offer.machine != request.machine:
             if not others[0].is_contested:
-                _log.warning("worker_host_contested", **_names(others[0].offer), other=request.name)
+                _log.warning("worker_host_contested", **_worker_log_fields(others[0].offer), other=request.name)
             for each in others:
                 each.contested_until_s = asyncio.get_running_loop().time() + CONTESTED_S
             problem = (
@@ -311,26 +363,26 @@ class Roster:
             worker.busy_until_s = asyncio.get_running_loop().time() + timeout_ms / 1_000
         self._workers[worker.key] = worker
         self._by_host.setdefault(request.handler, {}).setdefault(request.host, []).append(worker)
-        _log.info("worker_connected", **_names(request), grant=grant.name or None)
+        _log.info("worker_connected", **_worker_log_fields(request), grant=grant.name or None)
         return worker
 
     async def _wait_for_tasks(self, worker: Worker, wait_s: float) -> None:
         loop = asyncio.get_running_loop()
-        worker.end_poll()  # an earlier one, which the worker has given up
+        worker.end_poll()  # a new Poll means that the worker has abandoned any earlier one
         if worker.absence is not None:
             worker.absence.cancel()
         poll = worker.poll = asyncio.Event()
         timer = loop.call_later(wait_s, poll.set)
         try:
-            if not worker.unsent():
+            if not worker.list_unsent_tasks():
                 await poll.wait()
         finally:
             timer.cancel()
             if worker.poll is poll:
                 worker.poll = None
-                worker.absence = loop.call_later(ABSENT_AFTER_S, self._remove, worker, "it has stopped polling")
+                worker.absence = loop.call_later(ABSENT_AFTER_S, self._remove_worker, worker, "it has stopped polling")
 
-    def _remove(self, worker: Worker, why: str = "") -> None:
+    def _remove_worker(self, worker: Worker, why: str = "") -> None:
         offer = worker.offer
         hosts = self._by_host[worker.offer.handler]
         del self._workers[worker.key]
@@ -344,11 +396,11 @@ class Roster:
         for task in worker.tasks.values():
             task.withdraw()
         if why:
-            _log.info("worker_absent", **_names(offer), because=why)
+            _log.info("worker_absent", **_worker_log_fields(offer), because=why)
 
 
-def _begin(task: WorkerTask | None, *, may_begin: bool) -> int:
-    """Return the milliseconds that are granted, or 0."""
+def _try_begin_task(task: WorkerTask | None, *, may_begin: bool) -> int:
+    """Mark the task as begun and return its remaining milliseconds, or withdraw it and return 0 if it may not begin."""
     if task is None:
         return 0
     if may_begin and (remaining_ms := int(task.remaining_s() * 1_000)) > 0:
@@ -358,5 +410,5 @@ def _begin(task: WorkerTask | None, *, may_begin: bool) -> int:
     return 0
 
 
-def _names(offer: worker_pb2.PollRequest) -> dict[str, object]:
+def _worker_log_fields(offer: worker_pb2.PollRequest) -> dict[str, object]:
     return {"handler": offer.handler, "worker": offer.name, "host": offer.host or None}
