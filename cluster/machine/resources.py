@@ -526,7 +526,8 @@ def _check_hold_quota(state: State, operation: PlaceHold, holds: tuple[Hold, ...
     fits_client_share = own < share and len(holds) < most - share
     if operation.caller is None or fits_client_share:
         return None
-    rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {raise_limit(state)}"
+    advice = raise_limit(state)
+    rule = f"a client may place {share}, and {share} are kept for operators; remove a hold, or {advice}"
     return over_quota(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
 
 

@@ -192,7 +192,8 @@ def voided(claim: Claim) -> Sentence:
 
 def voided_with_verdict(claim: Claim, actor: str, verdict: str) -> Sentence:
     """Describe a claim that a restore has cancelled while an operator's decision on the cleanup was pending."""
-    return Sentence(f"{voided(claim)}; {actor} had said that it is {verdict}, which has to be said again")
+    cancelled = voided(claim)
+    return Sentence(f"{cancelled}; {actor} had said that it is {verdict}, which has to be said again")
 
 
 def trashed_before_erasure() -> Sentence:

@@ -713,7 +713,9 @@ def weigh(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
 
 
 _weigh_tombstones = lru_cache(maxsize=1)(weigh)
-"""`weigh` with its last result cached, because the tables `tombstones` and `deletions` receive the same records."""
+"""The cached function that encodes and measures tombstones. Two tables, `tombstones` and `deletions`, get the same
+ones.
+"""
 
 
 def _estimate_events_overhead(events: Sequence[Sequence[object]]) -> int:
@@ -819,7 +821,7 @@ class DeadlineTable(Table[K, D]):
 # would take three times the memory. The rows are keyed by generation. A separate map leads from each name to its
 # generation, so indexes need to store only that number.
 #
-# A resource's parameters and target often repeat its name, so `_packed` stores the name only once per row. Rows from a
+# A resource's parameters and target often repeat its name, so `_packed` stores the name once per row. Rows from a
 # snapshot are instead stored unpacked in shared blocks, because packing them would take a tenth of a restart's time.
 # A block is split into separate rows once most of its rows are obsolete, so that a few rows never pin a whole block.
 

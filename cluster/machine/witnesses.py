@@ -39,7 +39,7 @@ def note_death(state: State, lease: Lease) -> None:
 
 
 def with_writer(state: State, orphan: Resource) -> Resource:
-    """Return the orphan with `quiet_ms` set if it is a temporary thing whose cleanup is waiting for a writer to finish.
+    """Return the orphan with `Resource.quiet_ms` set if it is a temporary thing whose cleanup is waiting for a writer.
 
     Call this when the orphan gets a new lease, so that the wait also applies after that lease. The caller stores the
     result.
