@@ -1,8 +1,13 @@
-"""The records of the replicated state, and the bounds it lives within.
+"""The record types of the replicated state, and the limits on its size.
 
-A record is immutable: a change replaces it. So a reader on the same loop, or a snapshot that captured a
-reference, never sees half of a change. All times are milliseconds of cluster time (`clock_ms`, see
-docs/decisions/0004): never a wall clock. Nothing here performs I/O, reads a clock or draws a random number.
+Records are immutable: a change replaces the whole record. So a reader on the same event loop, or a snapshot that holds
+a reference to a record, never sees a partial change. Times are milliseconds of cluster time (`clock_ms`, see
+docs/decisions/0004), unless a field is described as Unix time. Nothing here performs I/O, reads a clock or generates a
+random number.
+
+"Added in feature level N" means that a record or field is written only once the cluster uses that level: see
+`features`. A *step* is one of the several cleanups that a resource can have. An *incarnation* is the life of a cluster
+from its founding or a restore until the next restore.
 """
 
 from collections.abc import Sequence
@@ -13,41 +18,51 @@ import msgspec
 from msgspec.structs import astuple
 from typing_extensions import override
 
-from garbagetruck.base.kinds import TICKET_HOLDER as TICKET_HOLDER  # noqa: PLC0414 - it is part of the format
+from garbagetruck.base.kinds import TICKET_HOLDER as TICKET_HOLDER  # noqa: PLC0414 - the name is stored in the log
 from garbagetruck.base.kinds import LeaseKind
 
 ResourceKey = tuple[str, str]
-"""(namespace, resource name)."""
+"""The key of a resource: (namespace, resource name)."""
 
 HolderKey = tuple[str, str]
-"""(namespace, holder)."""
+"""The key of a holder: (namespace, holder name)."""
 
 RequestKey = tuple[str, str, str]
-"""(namespace, caller, request_id). The caller is a holder, a session id or an operator."""
+"""The key by which requests are deduplicated: (namespace, caller, request_id).
+
+The caller is a holder's name, a session id or an operator's name.
+"""
 
 
 Labels = tuple[tuple[str, str], ...]
-"""Sorted (key, value) pairs; keys are unique."""
+"""Labels as sorted (key, value) pairs, with unique keys."""
 
 DEFAULT_NAMESPACE = "default"
 TOKEN_COUNTER_BITS = 40
+"""How many low bits of a fencing token hold the counter. The bits above them hold the incarnation."""
 TOKEN_LIMIT = 1 << 53
 INCARNATION_MAX = (TOKEN_LIMIT >> TOKEN_COUNTER_BITS) - 1
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base of every record: immutable, compact on the wire, invisible to the garbage collector (no cycles)."""
+    """The base class of all records: immutable, and encoded compactly as an array.
+
+    Records cannot form reference cycles, so Python's garbage collector does not track them.
+    """
 
     FIELDS_ALWAYS: ClassVar[int] = 0
-    """For a record that gained fields: how many it had at first."""
+    """How many fields the record had originally, if more were added later. These fields are always written."""
     FIELDS_WEIGHED: ClassVar[int] = 0
-    """For a record of the history: how many fields it had when weights began to decide what is evicted."""
+    """How many fields count towards a history record's estimated size, even while they are omitted as defaults.
+
+    Sizes decide what is evicted, so this stays at the number of fields that the record had when that rule began.
+    """
 
     def written(self) -> Sequence[object]:
-        """The fields for the log, the digest and snapshots.
+        """Return the field values to write to the log, the digest and snapshots.
 
-        Trailing added fields are omitted while they have their defaults. A node that does not know them can then read
-        the record, and computes the same digest.
+        Trailing fields that were added later are omitted while they have their default values. An older node that lacks
+        those fields can then read the record, and computes the same digest.
         """
         fields = astuple(self)
         always = self.FIELDS_ALWAYS
@@ -69,7 +84,7 @@ class LeaseState(StrEnum):
 
 
 class ResourceState(StrEnum):
-    """The states of a generation. `CLEANED` is only seen on tombstones."""
+    """The state of a resource within one generation. Only a `Tombstone` is ever `CLEANED`."""
 
     LIVE = "live"
     ORPHANED = "orphaned"
@@ -79,7 +94,7 @@ class ResourceState(StrEnum):
     CLEANED = "cleaned"
 
 
-# For hot paths: Python 3.11 takes as long to look up an enum's member as to call a function.
+# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 LIVE = ResourceState.LIVE
 ORPHANED = ResourceState.ORPHANED
 DUE = ResourceState.DUE
@@ -93,7 +108,7 @@ class EndReason(StrEnum):
     EXPIRED = "expired"
     RELEASED = "released"
     KEPT = "kept"
-    """Released with `keep_resource`. Before feature level 5 this is recorded as RELEASED."""
+    """The lease was released with `keep_resource`. Before feature level 5, this is recorded as RELEASED."""
     SESSION_EXPIRED = "session_expired"
     SESSION_CLOSED = "session_closed"
     RESOURCE_FORGOTTEN = "resource_forgotten"
@@ -103,13 +118,13 @@ EXPIRY = (EndReason.EXPIRED, EndReason.SESSION_EXPIRED)
 
 
 class Cause(StrEnum):
-    """Why a cleanup came about, or was given up. The history stores these words."""
+    """The reason why a resource was cleaned, or why its cleanup was given up. The history stores these values."""
 
     UNKNOWN = ""
     RELEASED = "released"
     """The last holder released its lease, or closed its session."""
     EXPIRED = "expired"
-    """The last lease ran out: its holder stopped renewing, or it was a timer."""
+    """The last lease expired, because its holder stopped renewing it or because it was a timer."""
     REVOKED = "revoked"
     """Somebody other than its holder ended the last lease."""
     ERASED = "erased"
@@ -122,56 +137,59 @@ class Cause(StrEnum):
 
 
 class ReportResult(IntEnum):
-    """What an executor reports about its claim."""
+    """The result of a cleanup attempt, which the leader's executor reports for its claim."""
 
     DONE = 1
     FAILED = 2
     FAILED_FOR_GOOD = 3
     NOT_ATTEMPTED = 4
-    """No effect was started (unknown handler, leadership lost first): uses up no attempt."""
+    """The cleanup never started, e.g. because its handler is unknown or leadership was lost. No attempt is counted."""
     ALREADY_GONE = 5
-    """Nothing was there. Only a detailed report carries this result and the following ones."""
+    """The target did not exist. This result and the following ones require `ReportCleanup.detailed`."""
     GOES_ON = 6
-    """A part is gone. The cleanup is due again at once, and its failures are reset."""
+    """Part of the target was deleted. The cleanup is due again immediately, and its failure count is reset."""
     ACCEPTED = 7
-    """The backend accepted the delete, and has not carried it out yet: uses up no attempt."""
+    """The backend accepted the delete request, but has not carried it out yet. No attempt is counted."""
     KEEP = 8
-    """The handler deleted nothing, and says that the resource is permanent. Feature level 8."""
+    """The handler deleted nothing, and reports that the resource is permanent. Added in feature level 8."""
 
 
 class CleanupOutcome(StrEnum):
     """How a cleanup ended."""
 
     UNREPORTED = ""
-    """Deleted or already gone: see `Resource.if_gone`. Reports before feature level 7 never say which."""
+    """The target is gone, but it is unknown whether the cleanup deleted it: see `Resource.if_gone`.
+
+    Before feature level 7, every successful cleanup has this outcome.
+    """
     DELETED = "deleted"
     ALREADY_GONE = "already_gone"
-    """Nothing was there when the handler looked."""
+    """The target did not exist when the handler checked."""
     SETTLED = "settled"
-    """An operator said that it is gone."""
+    """An operator declared that the target is gone."""
     KEPT = "kept"
-    """Its target is kept. Only the outcomes of steps have this value."""
+    """The cleanup was skipped because its target is kept. Only the outcome of a single step can have this value."""
 
 
 KEPT = CleanupOutcome.KEPT
 ALREADY_GONE = CleanupOutcome.ALREADY_GONE
 
 Outcomes = tuple[CleanupOutcome, ...]
-"""How a resource's cleanups ended, in their order. Feature level 8."""
+"""The outcome of each of a resource's cleanups, in the order of the cleanups. Added in feature level 8."""
 
 TrashTimes = tuple[int, ...]
-"""For each cleanup that is done: until when its target is in the handler's trash, in milliseconds since 1970, or 0.
+"""For each finished cleanup, the Unix time in ms until which its target stays in the handler's trash, or 0.
 
-Empty if none is in a trash. Feature level 8.
+The tuple is empty if no target is in a trash. Added in feature level 8.
 """
 BYTES_MAX = (1 << 63) - 1
-"""Sums of sizes stop here, so that they fit the API."""
+"""The cap on sums of sizes in bytes, so that they fit the API's 64-bit integers."""
 TRASH_UNTIL_MS_MAX = 253_402_214_400_000
-"""The last day of the year 9999."""
+"""The latest Unix time in ms until which a target can be recorded as in a trash: the last day of the year 9999."""
 
 
 def overall(outcomes: Outcomes) -> CleanupOutcome:
-    """A resource's outcome. It was already gone only if all its cleanups found nothing."""
+    """Combine the outcomes of a resource's cleanups into one. The result is `ALREADY_GONE` only if all of them are."""
     return min(outcomes, key=_PRECEDENCE.index)
 
 
@@ -185,25 +203,31 @@ _PRECEDENCE = (
 
 
 class Revival(IntEnum):
-    """The one further attempt of a dead letter whose handler was failing. Feature level 7."""
+    """The status of a dead letter's one automatic retry, which it gets when its failing handler works again.
+
+    Added in feature level 7.
+    """
 
     NONE = 0
     AWAITED = 1
-    """It is a dead letter until its handler cleans something else."""
+    """The dead letter will be retried once its handler has successfully cleaned another resource."""
     SPENT = 2
 
 
 class CleanupSpec(Record, frozen=True):
-    """What to run when a resource is orphaned. The client names it, and the receiving node adds the target."""
+    """The cleanup to run for an orphaned resource.
+
+    The client supplies the handler and the parameters, and the node that receives the request adds the target.
+    """
 
     handler: str
     parameters: Labels
     target: str
-    """Canonical target, `scheme:/segment/segment`, as the handler derived it."""
+    """What the cleanup deletes, in the canonical form `scheme:/segment/segment` that the handler derived."""
 
     @property
     def host(self) -> str:
-        """The one host whose worker can run it; empty for all other cleanups."""
+        """The host whose worker must run this cleanup, or "" if the cleanup is not tied to one host."""
         if not self.target.startswith(WORKER_SCHEME):
             return ""
         host = dict(self.parameters).get("host", "")
@@ -214,17 +238,18 @@ WORKER_SCHEME = "worker"
 
 
 def worker_prefix(handler: str, host: str = "") -> str:
-    """How the targets of a worker handler begin, or those of one of its hosts."""
+    """Return the prefix of all targets of a worker handler, or, with `host`, of its targets on that host."""
     return f"{WORKER_SCHEME}:/{handler}/{host}/" if host else f"{WORKER_SCHEME}:/{handler}/"
 
 
 class Steps(Record, frozen=True):
-    """Two or more cleanups of one resource, which run in this order. Feature level 7."""
+    """The cleanups of a resource that has more than one, in the order in which they run. Added in feature level 7."""
 
     cleanups: tuple[CleanupSpec, ...]
     done: int = 0
+    """How many of the cleanups have finished. This is also the index of the current cleanup."""
     claims_before: int = 0
-    """`Resource.claims` when the current step began."""
+    """The value of `Resource.claims` when the current cleanup began."""
 
     @property
     def later(self) -> tuple[CleanupSpec, ...]:
@@ -233,14 +258,14 @@ class Steps(Record, frozen=True):
 
 
 class Renewal(IntEnum):
-    """What is known of a lease's renewals. Feature level 10."""
+    """Whether a lease has been renewed, or is expected to be. Added in feature level 10."""
 
     UNRECORDED = 0
     NONE = 1
     SEEN = 2
-    """It was renewed, or its holder renews such leases without saying so."""
+    """The lease has been renewed, or its holder has renewed similar leases before without announcing that it would."""
     PROMISED = 3
-    """It has a session, or its holder said that it would renew it."""
+    """The lease belongs to a session, or its holder announced that it would renew the lease."""
 
 
 UNRENEWED = Renewal.NONE
@@ -256,18 +281,21 @@ class Lease(Record, frozen=True):
     token: int
     ttl_ms: int
     deadline_ms: int
-    """Only a stamp later than this may expire the lease. 0: its session's deadline applies."""
+    """The lease expires once the cluster time is past this. 0 if the lease has a session, whose deadline applies."""
     session_id: str
-    """Empty for a lease without a session."""
+    """The id of the session that renews this lease, or empty if the lease has no session."""
     created_ms: int
     labels: Labels
     kind: LeaseKind | None = None
-    """It is set together with `renewal`, from feature level 10 on. Read both through `kinds`."""
+    """Whether the lease is a heartbeat, a timer or a ticket.
+
+    `kind` and `renewal` are set only from feature level 10 on. Read both through `kinds`, which handles older leases.
+    """
     renewal: Renewal = Renewal.UNRECORDED
 
 
 class EndedLease(Record, frozen=True):
-    """The record of an ended lease, from which a late renewal learns when and why it ended."""
+    """The record of a lease that has ended, so that a late renewal can be told when and why the lease ended."""
 
     FIELDS_ALWAYS: ClassVar[int] = 10
     FIELDS_WEIGHED: ClassVar[int] = 11
@@ -283,9 +311,9 @@ class EndedLease(Record, frozen=True):
     reason: EndReason
     labels: Labels
     created_ms: int = 0
-    """0 in records of feature level 4 and older."""
+    """When the lease was acquired, or 0 in records from before feature level 5."""
     kind: LeaseKind | None = None
-    """Feature level 10."""
+    """Whether the lease was a heartbeat, a timer or a ticket. None in records from before feature level 10."""
 
 
 class Session(Record, frozen=True):
@@ -299,7 +327,10 @@ class Session(Record, frozen=True):
 
 
 class Overdue(Record, frozen=True):
-    """A session that only its stream or the silence wait keeps alive. Feature level 10."""
+    """A session whose heartbeats are overdue, and that only its open stream or the silence wait keeps alive.
+
+    See `overdue`. Added in feature level 10.
+    """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
 
@@ -307,47 +338,63 @@ class Overdue(Record, frozen=True):
     namespace: str
     holder: str
     heard_ms: int
-    """When its holder last renewed it."""
+    """When the holder last renewed the session."""
     promised_ms: int = 0
-    """Its deadline when feature level 11 began, if it was overdue then."""
+    """The session's deadline when the cluster reached feature level 11, if it was overdue then. Otherwise 0."""
     is_idle: bool = False
-    """It has no leases, so its holder is not missing because of it. Feature level 12."""
+    """True if the session has no leases, so the brakes do not count its holder as missing.
+
+    Added in feature level 12.
+    """
 
 
 class CutVerdict(Record, frozen=True):
-    """Whether a silence was part of a cut, as `cuts` found when its wait began. Feature level 11."""
+    """The decision on whether a holder's silence is part of a network cut, for its namespace and for the whole fleet.
+
+    `cuts` makes the decision when the silence wait begins. Added in feature level 11.
+    """
 
     in_namespace: int | None = None
-    """How many holders were known, if so many went silent that the brake is needed; 0: too few; None: not judged."""
+    """The namespace's total number of holders, if enough of them went silent together to engage its brake.
+
+    0 means that too few went silent, and None that no decision has been made yet.
+    """
     in_fleet: int | None = None
+    """The fleet's total number of holders, if enough went silent together. 0 and None are as in `in_namespace`."""
 
     def known(self, scope: str) -> int | None:
+        """Return `in_namespace` if `scope` is the name of a namespace, or `in_fleet` if `scope` is empty."""
         return self.in_namespace if scope else self.in_fleet
 
 
 class SessionStream(Record, frozen=True):
-    """The latest stream of a session. Feature level 10."""
+    """The state of the gRPC stream that a session opened most recently. Added in feature level 10."""
 
     FIELDS_ALWAYS: ClassVar[int] = 4
 
     id: str
-    """The session's."""
+    """The id of the session."""
     stream_id: str
     heard_ms: int = 0
-    """When the holder had last renewed the session, as the stream closed or the session ended."""
+    """The time of the holder's last renewal, recorded when the stream closed or the session ended."""
     is_closed: bool = False
     on_time_ms: int = 0
-    """A heartbeat is late after this long; 0: never. Feature level 11."""
+    """The gap since the last heartbeat from which the next one counts as late; 0 means never. Added in feature level
+    11.
+    """
     steady_ms: int = 0
-    """After a late heartbeat, only one from this time on shows that the holder is back. Feature level 11."""
+    """After a late heartbeat, the time from which another heartbeat proves that the holder is connected again.
+
+    Until such a heartbeat arrives, a close of the stream does not count as an exit. Added in feature level 11.
+    """
     verdict: CutVerdict | None = None
-    """On its latest silence."""
+    """The decision on whether the session's latest silence was part of a network cut."""
     closed_ms: int = 0
-    """When its close was recorded. Feature level 12."""
+    """When the close of the stream was recorded. Added in feature level 12."""
 
 
 class Arrival(Record, frozen=True):
-    """When a holder first renewed, or said that it will. Feature level 10."""
+    """The time at which a holder first renewed a lease, or announced that it would. Added in feature level 10."""
 
     namespace: str
     holder: str
@@ -355,7 +402,10 @@ class Arrival(Record, frozen=True):
 
 
 class Span(Record, frozen=True):
-    """Between which two times a holder went silent, and when it lost a lease. Feature level 11."""
+    """The time range in which a holder went silent, and the time at which it lost a lease.
+
+    Added in feature level 11.
+    """
 
     from_ms: int
     to_ms: int
@@ -364,58 +414,73 @@ class Span(Record, frozen=True):
 
 
 class Losses(Record, frozen=True):
-    """What the brakes remember of a namespace's missing holders, or without a name of the fleet's. Feature level 10."""
+    """What the brakes record about the missing holders of one namespace, or of the fleet if `scope` is empty.
+
+    Added in feature level 10.
+    """
 
     FIELDS_ALWAYS: ClassVar[int] = 7
 
     scope: str
     silent_ms: int = 0
-    """When a holder last went missing without having exited; 0: never."""
+    """When a holder last went missing without having exited, or 0 if none ever has."""
     newcomers_after_ms: int = 0
-    """Holders that arrived after this may be replacements of the silent ones."""
+    """The time after which a newly arrived holder may be a replacement for one of the silent holders."""
     is_held: bool = False
-    """The fleet's brake holds this namespace while it is engaged, and just after."""
+    """True if the fleet's brake applies to this namespace, while it is engaged and during the wait after its
+    release.
+    """
     checked_ms: int = 0
-    """When the engaged brake last looked for replacements."""
+    """When the engaged brake last checked whether its missing holders have been replaced."""
     replaced_ms: int = 0
-    """When it last ended because of them; 0: never."""
+    """When the brake was last released because its missing holders had been replaced, or 0 if it never was."""
     had_stream: bool = False
-    """A silent holder lost a lease although a close of its stream would have shown an exit. Only alerts read it."""
+    """True if a silent holder that lost a lease had a stream, which would have closed if the holder had exited.
+
+    This suggests a network cut. Only alerts use this field.
+    """
     spans: tuple[Span, ...] = ()
-    """Of its recent losses."""
+    """The time ranges in which the holders of recently expired leases went silent."""
     gone_ms: int = 0
-    """When the latest of its missing holders exited, or was last heard. Feature level 12."""
+    """The latest time at which a missing holder exited, or sent its last renewal. Added in feature level 12."""
 
 
 class IdleLoss(Record, frozen=True):
-    """A holder whose session expired while it had no lease: see `idle_holders`. Feature level 12."""
+    """A holder whose session expired while the holder had no leases: see `idle_holders`. Added in feature level 12."""
 
     namespace: str
     holder: str
     heard_ms: int
     lost_ms: int
     is_silent: bool
-    """Its stream could have shown an exit, and did not."""
+    """True if the holder had a stream that would have closed on an exit, and no such close was recorded."""
     has_exited: bool
     verdict: CutVerdict = CutVerdict()
 
 
 class BrakeReview(Record, frozen=True):
-    """What `scale_ins` has found out about an engaged brake. Feature level 12."""
+    """The findings on whether an engaged brake was caused by a scale-in rather than an outage: see `scale_ins`.
+
+    Added in feature level 12.
+    """
 
     scope: str
     began_ms: int
-    """When the holders that engaged it went missing."""
+    """When the holders that caused the brake to engage went missing."""
     suspects: tuple[HolderKey, ...] | None
-    """Those of them that have not exited. None: every missing holder may be one."""
+    """The holders that caused the brake to engage and have not exited.
+
+    None means that any missing holder may be one.
+    """
     unconfirmed: tuple[str, ...]
-    """The namespaces of those holders whose only proxy may have stopped."""
+    """The namespaces with missing holders in which an outage, such as a failure of the only proxy, is not ruled out."""
     confirmed: tuple[str, ...] = ()
+    """The namespaces in which an earlier holder has renewed since the loss, or the missing holders were replaced."""
     scaled_in: tuple[str, ...] = ()
-    """The namespaces in which the brake holds only what the missing holders leased."""
+    """The namespaces in which the brake holds back only the resources that the missing holders had leased."""
     checked_ms: int = 0
     renewed_ms: int = 0
-    """When a review last found a holder that renews."""
+    """When a review last found a holder that still renews."""
 
 
 class EndedSession(Record, frozen=True):
@@ -428,11 +493,14 @@ class EndedSession(Record, frozen=True):
     ended_ms: int
     reason: EndReason
     relied_until_ms: int = 0
-    """Its deadline, when somebody other than its holder closed it."""
+    """The deadline on which the holder may still rely, if somebody else closed the session. Otherwise 0."""
     actor: str = ""
-    """Who did. Feature level 9."""
+    """Who closed the session, if its holder did not. Added in feature level 9."""
     was_silent: bool = False
-    """It was closed only because it was silent, which overrules no witness. Feature level 12."""
+    """True if the session was closed on condition that its holder was silent. Added in feature level 12.
+
+    After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`.
+    """
 
 
 class Hold(Record, frozen=True):
@@ -443,9 +511,9 @@ class Hold(Record, frozen=True):
 
 
 REFUSED_HOLD = "holder-refused"
-"""The id of the hold that protects what a holder lost because it could not renew."""
+"""The id of the hold that protects a resource whose holder was prevented from renewing its lease."""
 KEEP_REFUSED_HOLD = "keep-refused"
-"""The id of the hold that protects what a holder was not allowed to make permanent."""
+"""The id of the hold that protects a resource after its holder's request to keep it was refused."""
 REFUSAL_HOLDS = (REFUSED_HOLD, KEEP_REFUSED_HOLD)
 
 
@@ -457,30 +525,36 @@ class LockoutCause(StrEnum):
 
 
 class Lockout(Record, frozen=True):
-    """Evidence that a holder is, or will be, kept from renewing: see `lockouts`. Feature level 7."""
+    """Evidence that access control prevents a holder from renewing, or will prevent it: see `lockouts`.
+
+    Added in feature level 7.
+    """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
 
     key: str
     expires_unix_ms: int = 0
-    """When the certificate of the latest accepted call expires; 0: it had none."""
+    """When the client certificate of the last accepted call expires, in Unix ms. 0 if the call had no certificate."""
     refused_ms: int | None = None
-    """When a renewal was refused, if none was accepted since."""
+    """When a call was refused, or None if none has been refused since the last accepted renewal."""
     grant: str = ""
     cause: LockoutCause | None = None
-    """No call was refused: at `refused_ms`, holders could not connect."""
+    """Why holders could not connect at `refused_ms`. None if this record is not about a failure to connect."""
 
 
 class Retiming(Record, frozen=True):
-    """How far the sweep has applied a namespace's new minimum grace to its orphans. Feature level 7."""
+    """The progress of the sweep in applying a namespace's new minimum grace to its orphans.
+
+    Added in feature level 7.
+    """
 
     namespace: str
     after: int = 0
-    """The last generation that is done."""
+    """The highest resource generation that has been processed so far."""
 
 
 class Claim(Record, frozen=True):
-    """The replicated decision to clean. Only its token can report the end."""
+    """The replicated decision to run a cleanup attempt. Only a report with the claim's token can end the attempt."""
 
     token: int
     attempt: int
@@ -488,20 +562,27 @@ class Claim(Record, frozen=True):
     executor: str
     deadline_ms: int
     identity: str
-    """The target as the leader observed it before claiming, in the handler's own form; empty when absent."""
+    """The handler's identifier for the version of the target that it observed before the claim.
+
+    Empty if the target did not exist.
+    """
 
 
 NOT_OBSERVED = "not-observed"
-"""The identity in the claims of a handler that does not look at its targets."""
+"""The value of `Claim.identity` for a handler that does not inspect its targets before it deletes them."""
 
 
 def is_seen(identity: str) -> bool:
-    """Whether a handler looked, and found something."""
+    """Return True if this `Claim.identity` means that the handler inspected the target and found that it exists."""
     return identity not in ("", NOT_OBSERVED)
 
 
 class Interrupted(Record, frozen=True):
-    """How far a restored resource's cleanups had come, while the first one is asked again. Feature level 9."""
+    """The saved progress of a resource's cleanups, while its first cleanup is run again after a restore.
+
+    The first cleanup may decide to keep the resource, so it is repeated before the later ones continue. Added in
+    feature level 9.
+    """
 
     step: int
     outcomes: Outcomes
@@ -511,17 +592,20 @@ class Interrupted(Record, frozen=True):
 
 
 class LeaseEnds(Record, frozen=True):
-    """What a resource remembers of its leases that ended."""
+    """A summary of how a resource's earlier leases ended."""
 
     last_holder: str = ""
     expired: bool = False
-    """One of them ran out. Its holder may be cut off and still at work, so a brake holds the resource."""
+    """True if any of the leases expired.
+
+    Its holder may be cut off but still working, so brakes apply to the resource.
+    """
     relied_until_ms: int = 0
-    """The latest deadline of those that somebody other than their holder released; 0: there was none."""
+    """The latest deadline among the leases that somebody other than their holder released, or 0 if there were none."""
 
 
 class Why(Record, frozen=True):
-    """A cause, with the operator and the reason where there are any. Feature level 9."""
+    """The cause of a cleanup, with the operator's name and stated reason if there are any. Added in feature level 9."""
 
     cause: Cause
     actor: str = ""
@@ -529,122 +613,189 @@ class Why(Record, frozen=True):
 
 
 class Resource(Record, frozen=True):
+    """The cluster's record of one generation of a resource: its leases, its holds and the progress of its cleanups."""
+
     FIELDS_ALWAYS: ClassVar[int] = 18
 
     namespace: str
     name: str
     generation: int
-    """The token of the lease that created it: unique, and higher than any earlier generation."""
+    """The token of the lease that created the resource. It is unique, and higher than every earlier generation."""
     state: ResourceState
     revision: int
     cleanup: CleanupSpec | None
-    """With `steps`, the current one."""
+    """The resource's cleanup, or the current one if it has several `steps`. None if no cleanup is registered."""
     grace_ms: int
-    """What clients asked for: see `State.grace_ms`. Before feature level 7 it includes the namespace's minimum."""
+    """The grace that clients requested. `State.grace_ms` returns the effective grace.
+
+    Before feature level 7, this value already includes the namespace's minimum.
+    """
     labels: Labels
     leases: tuple[str, ...]
     holds: tuple[Hold, ...]
     fencing_token: int
-    """Highest lease token issued on this resource."""
+    """The highest lease token that has been issued for this resource."""
     created_ms: int
     orphaned_ms: int = 0
     due_ms: int = 0
-    """The first stamp at which the cleanup may (next) be claimed; 0 while live."""
+    """The earliest cluster time at which the cleanup may next be claimed. 0 while the resource is live."""
     claims: int = 0
-    """Claims committed since its last lease."""
+    """How many times the resource has been claimed for cleanup since its last lease."""
     failures: int = 0
-    """Attempts that count towards the dead letter: those that failed or did not report in time."""
+    """How many attempts have failed or timed out. Too many failures make the cleanup a dead letter."""
     claim: Claim | None = None
     last_error: str = ""
     ends: LeaseEnds | None = None
-    """None until a lease ends under feature level 7."""
+    """How the resource's earlier leases ended. None until a lease ends at feature level 7 or higher."""
     revival: Revival = Revival.NONE
     grace_ended: bool = False
-    """An operator ran `cleanup now`: it has no grace, and its cleanups bypass a trash."""
+    """True if an operator ran `cleanup now`. The resource then has no grace, and its cleanups bypass any trash."""
     steps: Steps | None = None
     outcomes: Outcomes = ()
-    """Of the steps that are done."""
+    """The outcomes of the resource's cleanups that have finished so far."""
     untouched_claims: int = 0
-    """Those of `claims` that have deleted nothing, and never will. Feature level 8."""
+    """How many of the `claims` are known to have deleted nothing, now or later. Added in feature level 8."""
     first_identity: str = ""
-    """The first identity that a claim of the current cleanup has committed since the last lease. Feature level 8."""
+    """The first `Claim.identity` that was recorded for the current cleanup since the last lease.
+
+    A handler uses it to spare a target that has been recreated since. Added in feature level 8.
+    """
     trash: TrashTimes = ()
-    """It includes the current cleanup while an erasure takes that one's target out of the trash again."""
+    """Until when the target of each finished cleanup stays in a trash: see `TrashTimes`.
+
+    The current cleanup has an entry too while `cleanup now` is removing its target from the trash again.
+    """
     if_gone: CleanupOutcome = ALREADY_GONE
-    """How the current cleanup ends if its target is found gone, given its earlier attempts. Feature level 9."""
+    """The outcome to record if the current cleanup finds its target gone. Added in feature level 9.
+
+    This is `ALREADY_GONE`, unless an earlier attempt may have deleted the target without reporting it.
+    """
     restored: bool = False
-    """Its cleanups had begun before a restore, and its targets may belong to a later generation. Feature level 9."""
+    """True if the resource's cleanups had begun before a restore. Added in feature level 9.
+
+    Its targets may then belong to a later generation, which the restore has lost.
+    """
     interrupted: Interrupted | None = None
     why: Why | None = None
-    """Why it is cleaned, unless `ends` shows that: see `endings.why_of`. Feature level 9, like all that follow."""
+    """Why the resource is being cleaned, or None if `ends` already shows that: see `endings.why_of`.
+
+    Added in feature level 9.
+    """
     removed_bytes: int | None = None
-    """What the attempts at the current cleanup have removed. None: not known."""
+    """How many bytes the attempts at the current cleanup have removed, or None if unknown. Added in feature level 9."""
     seen_bytes: int | None = None
-    """The size of the current cleanup's target before those attempts, if a claim has shown it."""
+    """The size of the current cleanup's target before any attempt, if a claim reported it. Added in feature level 9."""
     renewed_token: int = 0
-    """The latest lease without a session that its holder said it would renew. Feature level 9 only."""
+    """The token of the latest lease without a session that its holder promised to renew.
+
+    Set only at feature level 9.
+    """
     hold_ends: tuple[tuple[str, int], ...] = ()
-    """(id, the first stamp at which it is over) for each hold that ends by itself."""
+    """(hold id, the cluster time at which the hold is over) for each timed hold. Added in feature level 9."""
     held_until_ms: int = 0
-    """When such a hold ended last. The grace counts from then, if the last lease ended earlier."""
+    """When a timed hold on the resource last ended. Added in feature level 9.
+
+    The grace starts at this time if the last lease ended earlier.
+    """
     moved_away: bool = False
-    """Since the latest acquire, a holder has seen that the thing's name is gone. Feature level 10."""
+    """True if a holder has reported, since the latest acquire, that the target was renamed or removed.
+
+    Added in feature level 10.
+    """
     first_due_ms: int = 0
-    """What `due_ms` was before a retry moved it. Feature level 10. Read it through `State.first_due_ms`."""
+    """The value that `due_ms` had before a retry changed it. Read it through `State.first_due_ms`.
+
+    Added in feature level 10.
+    """
     drawn_in: int = 0
-    """The incarnation in which its name was drawn. Feature level 10, which records it only after a recent restore."""
+    """The cluster incarnation in which the resource's random name was generated, or 0 if that is not recorded.
+
+    Added in feature level 10. At that level, it is recorded only after a recent restore.
+    """
     quiet_ms: int = 0
-    """Its holder has died, so it goes only once it has not changed for this long. Feature level 11."""
+    """How long the target must stay unmodified before it is deleted: see `witnesses`. Added in feature level 11.
+
+    This is set when a holder dies, because a child process may still be writing.
+    """
     doubt_token: int = 0
-    """The `Doubt.token` under which a holder has registered it anew. Feature level 11, like the next."""
+    """The `Doubt.token` that applied when a holder re-registered the resource after a restore.
+
+    Added in feature level 11.
+    """
     erased_in: int = 0
-    """The incarnation in which an order to erase it has ended the doubt about it."""
+    """The incarnation in which an operator's `cleanup now` ended the doubt about this resource: see `doubts`.
+
+    Added in feature level 11.
+    """
     is_scratch: bool = False
-    """It is a temporary thing, and only the program that made it has leased it. Feature level 11."""
+    """True for a temporary resource that only the program which created it has leased. Added in feature level 11."""
     kept_as: bool = False
-    """With `moved_away`: `keep_as` has renamed it. Feature level 11."""
+    """True if `moved_away` is set because `keep_as` renamed the target to a kept name. Added in feature level 11."""
     lost_by: tuple[str, ...] | None = None
-    """The renewing holders whose leases on it expired. None: not recorded. Feature level 12, like the next."""
+    """The renewing holders whose leases on this resource expired, or None if they are not recorded.
+
+    Added in feature level 12.
+    """
     is_unrelated: bool = False
-    """None of them was missing when it fell due, so a scale-in does not hold it."""
+    """True if no holder in `lost_by` was missing when the resource fell due. Added in feature level 12.
+
+    A brake that was caused by a scale-in does not hold back such a resource: see `scale_ins`.
+    """
 
     @override
     def written(self) -> Sequence[object]:
         fields = astuple(self)
-        end = _AFTER_WHY if self.why else self.FIELDS_ALWAYS + (self.ends is not None)  # nearly always
-        return fields[:end] if fields[end:] == self.__struct_defaults__[end - len(fields) :] else Record.written(self)
+        # Fast path: the last field that differs from its default is nearly always `why`, `ends` or an original field.
+        if self.why:
+            end = _FIELDS_THROUGH_WHY
+        elif self.ends is not None:
+            end = self.FIELDS_ALWAYS + 1
+        else:
+            end = self.FIELDS_ALWAYS
+        if fields[end:] == self.__struct_defaults__[end - len(fields) :]:
+            return fields[:end]
+        return Record.written(self)
 
     @property
     def attempts(self) -> int:
-        """The claims of its current cleanup."""
+        """How many times the resource's current cleanup has been claimed."""
         return self.claims if self.steps is None else self.claims - self.steps.claims_before
 
     @property
     def step(self) -> int:
-        """Which of its cleanups is the current one, from 0."""
+        """The zero-based index of the current cleanup among the resource's cleanups."""
         return 0 if self.steps is None else self.steps.done
 
     @property
     def cleanups(self) -> tuple[CleanupSpec, ...]:
-        """All its cleanups, also those that are done. It owns all their targets."""
+        """All of the resource's cleanups, including the finished ones. The resource owns the targets of all of them."""
         if self.steps is not None:
             return self.steps.cleanups
         return () if self.cleanup is None else (self.cleanup,)
 
     @property
     def cleanups_left(self) -> tuple[CleanupSpec, ...]:
-        """The current cleanup, and those after it."""
+        """The cleanups that have not finished: the current one, and those after it."""
         return self.cleanups if self.steps is None else self.steps.cleanups[self.steps.done :]
 
     @property
     def is_intact(self) -> bool:
-        """Whether it is certain that no cleanup has touched it, or still can. Only then can it be leased."""
+        """True if no cleanup attempt has deleted anything, or still can.
+
+        Only an intact resource can be leased again.
+        """
         return self.claims == self.untouched_claims and not self.step and self.interrupted is None
 
     def if_gone_after(self, identity: str) -> CleanupOutcome:
-        """`if_gone` after an observation. If the target is still as it was, an earlier request may yet arrive."""
+        """Return the new value of `if_gone` after the handler has observed the target with this identity.
+
+        If the target is unchanged, no earlier attempt has deleted it. That attempt's request may still arrive, though,
+        so the outcome becomes `UNREPORTED`.
+        """
         is_unchanged = identity == self.first_identity and is_seen(identity)
-        return CleanupOutcome.UNREPORTED if is_unchanged and self.if_gone is not ALREADY_GONE else self.if_gone
+        if is_unchanged and self.if_gone is not ALREADY_GONE:
+            return CleanupOutcome.UNREPORTED
+        return self.if_gone
 
     @property
     def key(self) -> ResourceKey:
@@ -656,23 +807,23 @@ class Resource(Record, frozen=True):
 
     @property
     def lost_a_lease(self) -> bool:
-        """Whether a lease of this orphan expired; assumed where that was not recorded."""
+        """True if any lease on this orphan expired, or if it was not recorded how its leases ended."""
         return self.ends is None or self.ends.expired
 
     @property
     def last_holder(self) -> str:
-        """The holder whose lease ended last; empty when that is not known."""
+        """The holder whose lease ended last, or "" if that is unknown."""
         return "" if self.ends is None else self.ends.last_holder
 
 
-_AFTER_WHY = Resource.__struct_fields__.index("why") + 1
+_FIELDS_THROUGH_WHY = Resource.__struct_fields__.index("why") + 1
 
 
 class Kept(Record, frozen=True):
-    """Marks a permanent resource that is still leased or held. It is never cleaned.
+    """Marks a resource that has been made permanent, but still has a lease or a hold. The resource is never cleaned.
 
-    The resource is removed with its last lease or hold. Until then it keeps its cleanup, so that it still owns its
-    target.
+    The resource is removed when its last lease or hold ends. Until then its cleanup stays registered, so that the
+    resource still owns its target.
     """
 
     namespace: str
@@ -683,16 +834,19 @@ class Kept(Record, frozen=True):
 
 
 class Keeping(Record, frozen=True):
-    """The budget of the memory of keeps, and what it has cost. Feature level 8."""
+    """The memory budget for remembering keeps, and how many keeps were forgotten to stay within it.
+
+    Added in feature level 8.
+    """
 
     mib_max: int
     since_ms: int = 0
-    """Every keep from this cluster time on is remembered."""
+    """The cluster time from which on every keep is still remembered."""
     forgotten: int = 0
 
 
 class KeepBlock(Record, frozen=True):
-    """Some keeps of one namespace, packed: see `keep_table`. Feature level 8."""
+    """A block of one namespace's keeps, packed into bytes: see `keep_table`. Added in feature level 8."""
 
     number: int
     namespace: str
@@ -701,16 +855,19 @@ class KeepBlock(Record, frozen=True):
 
 
 class Reading(Record, frozen=True):
-    """A resource under a kept name, whose holders use what was kept although it owns no target. Feature level 8."""
+    """Marks a resource that was leased under the name of an earlier keep. Added in feature level 8.
+
+    The resource owns no target, but its holders are using the kept targets.
+    """
 
     namespace: str
     name: str
     fingerprints: tuple[bytes, ...]
-    """Of the kept targets and of the folders above them, sorted."""
+    """The sorted fingerprints of the kept targets, and of the folders that contain them."""
 
 
 class Marked(Record, frozen=True):
-    """A resource or holder in a table that only lists them. Feature level 8."""
+    """A row in a table that is just a set of resources or holders. Added in feature level 8."""
 
     namespace: str
     name: str
@@ -720,18 +877,20 @@ EMBARGO_MS_MAX = 30 * 86_400_000
 
 
 class Embargo(Record, frozen=True):
+    """A period after a cleanup attempt in which the resource's name and targets cannot be leased again."""
+
     FIELDS_ALWAYS: ClassVar[int] = 4
 
     namespace: str
     name: str
     target: str
     until_ms: int
-    """The first stamp at which name and targets are free."""
+    """The cluster time from which the name and the targets can be leased again."""
     more_targets: tuple[str, ...] = ()
     token: int = 0
-    """The claim that set `until_ms`, if one did. Feature level 9."""
+    """The token of the claim that set `until_ms`, or 0 if no claim did. Added in feature level 9."""
     before_ms: int = 0
-    """`until_ms` without that claim."""
+    """The value that `until_ms` had before the claim `token` extended it, so that the extension can be undone."""
 
     @property
     def targets(self) -> tuple[str, ...]:
@@ -739,34 +898,36 @@ class Embargo(Record, frozen=True):
 
 
 class LateAttempt(Record, frozen=True):
-    """The attempt on a resource that may take effect last."""
+    """Records until when an earlier cleanup attempt on a resource may still take effect, although it has ended."""
 
     namespace: str
     name: str
     until_ms: int
-    """The first stamp at which no attempt can take effect."""
+    """The cluster time from which no earlier attempt can take effect any more."""
 
 
 AGAIN_MS_MAX = 86_400_000
-"""A backend is asked again at least once a day, whatever delay it asks for."""
+"""The cap on the retry delay that a handler's backend can request, so that it is polled at least once a day."""
 LONG_MS = 7 * 86_400_000
-"""Cleanups that are postponed for longer are counted separately: they may have been forgotten."""
+"""How long a cleanup must be postponed to be counted separately, because people may have forgotten about it."""
 
 
 class AnswerKind(StrEnum):
+    """The kinds of `HandlerAnswer`: the ways in which a cleanup can be unfinished without having failed."""
+
     NOT_YET = "not_yet"
-    """The backend says that the target must not be cleaned now."""
+    """The backend reports that the target must not be deleted yet."""
     GOES_ON = "goes_on"
-    """A part is gone."""
+    """Part of the target has been deleted, and another attempt will continue with the rest."""
     ACCEPTED = "accepted"
-    """The backend accepted the delete, and has not carried it out yet."""
+    """The backend accepted the delete request, but has not carried it out yet."""
 
 
 class HandlerAnswer(Record, frozen=True):
-    """A handler's latest answer about a target that is neither gone nor failed. A failure or a lease removes it.
+    """A handler's latest response about a cleanup that has neither finished nor failed.
 
-    *Not yet* comes before a claim, and does not prevent a lease. The other kinds come from an attempt that may still
-    take effect, so the resource cannot be leased.
+    A failure or a new lease removes this record. `NOT_YET` is given before a claim, so the resource can still be
+    leased. The other kinds come from an attempt that may still take effect, so the resource cannot be leased.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 6
@@ -776,62 +937,67 @@ class HandlerAnswer(Record, frozen=True):
     kind: AnswerKind
     because: str
     since_ms: int
-    """When the current run of answers of this kind began."""
+    """When the handler first gave this kind of response, with no other kind in between."""
     begun: bool = False
-    """Whether this answer, or one before it, said that something was removed or will be."""
+    """True if this response or an earlier one reported that something has been deleted, or will be."""
     is_locked: bool = False
-    """The reason is the lock of an open block. Feature level 11."""
+    """True if the cleanup waits because a program's `with` block still locks the target. Added in feature level 11."""
     is_timed: bool = False
-    """The reason ends by itself, as a retention with a date does. Feature level 12."""
+    """True if the wait will end by itself, as a retention period with an end date does. Added in feature level 12."""
 
 
 BatchCounts = tuple[int, ...]
-"""A number of batches for each batched step of a cleanup, in their order."""
+"""One count of row batches for each step of an `sql` cleanup that runs in batches, in the order of the steps."""
 
 
 class BatchReport(Record, frozen=True):
-    """The batches of rows that one attempt has committed. Feature level 12."""
+    """A report of the batches of rows that one cleanup attempt has committed. Added in feature level 12."""
 
     used: BatchCounts = ()
-    """Those that have committed, or may have."""
+    """For each step, how many batches have committed or may have committed."""
     batches: int = 0
-    """How many have certainly committed."""
+    """How many batches are known to have committed."""
     rows: int = 0
-    """The rows of those."""
+    """The total number of rows in the batches that are known to have committed."""
     is_exact: bool = True
-    """The outcome of every commit is known."""
+    """True if the outcome of every commit is known."""
     is_at_limit: bool = False
-    """A step has found more rows after its `batches_max`."""
+    """True if a step still found more rows after it had run its `batches_max` batches."""
 
     @property
     def is_untouched(self) -> bool:
+        """True if the attempt is known to have committed no batch."""
         return self.is_exact and not self.batches
 
 
 class BatchProgress(Record, frozen=True):
-    """The sum of the `BatchReport`s of a resource's current cleanup: see `row_batches`. Feature level 12."""
+    """The totals of all `BatchReport`s for a resource's current cleanup: see `row_batches`.
+
+    Added in feature level 12.
+    """
 
     namespace: str
     name: str
     used: BatchCounts = ()
-    """The batches that count towards `batches_max`."""
+    """For each step, how many batches count towards its `batches_max`."""
     batches: int = 0
     rows: int = 0
     is_exact: bool = True
     reserved: BatchCounts = ()
-    """The batches that the running claim may commit. Empty without such a claim."""
+    """For each step, how many batches the running claim may commit. Empty if no such claim is running."""
 
 
 RECENT_MAX = 50
-"""How many recent outcomes are kept for each namespace."""
+"""How many of a namespace's latest cleanup outcomes `Cleaned.recent` records."""
 RECENT_MIN = 3
-"""Fewer outcomes allow no conclusion."""
+"""The fewest recent outcomes from which `Cleaned.mostly_finds_nothing` draws a conclusion."""
 
 
 class Cleaned(Record, frozen=True):
-    """How cleanups of one namespace ended since feature level 7, so that a wrong path shows.
+    """Counters of how one namespace's cleanups have ended since feature level 7.
 
-    With `Features.step_outcomes`, a resource counts once, however many cleanups it has.
+    They reveal a misconfigured path, with which most cleanups find nothing to delete. With `Features.step_outcomes`, a
+    resource counts once, however many cleanups it has.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 5
@@ -840,39 +1006,40 @@ class Cleaned(Record, frozen=True):
     deleted: int = 0
     already_gone: int = 0
     recent: int = 0
-    """One bit for each of the latest `RECENT_MAX` cleanups, the newest lowest. Set: nothing was there."""
+    """A bit mask of the latest `RECENT_MAX` cleanups, the newest in the lowest bit. 1 means that nothing was found."""
     example: str = ""
-    """The last resource whose target was already gone."""
+    """The name of the latest resource whose target was already gone."""
     kept: int = 0
-    """Cleanups that deleted nothing because of a keep. Each step counts."""
+    """How many cleanups deleted nothing because of a keep. Each of a resource's cleanups counts separately."""
     trashed: int = 0
-    """Cleanups that moved their target into a trash. Each step counts."""
+    """How many cleanups moved their target into a trash. Each of a resource's cleanups counts separately."""
     moved_away: int = 0
-    """Those of `already_gone` that a program had renamed or removed. `recent` omits them."""
+    """How many of the `already_gone` targets a program had renamed or removed itself. `recent` leaves these out."""
 
     @property
     def looked_at(self) -> int:
-        """How many cleanups `recent` covers."""
+        """How many cleanups the bit mask `recent` covers."""
         return min(self.deleted + self.already_gone - self.moved_away, RECENT_MAX)
 
     @property
     def mostly_finds_nothing(self) -> bool:
+        """True if more than half of the recent cleanups found their target already gone."""
         return self.looked_at >= RECENT_MIN and 2 * self.recent.bit_count() > self.looked_at
 
 
 class Removed(Record, frozen=True):
-    """The bytes that one handler has removed in one namespace. Feature level 9."""
+    """The total bytes that one handler has removed in one namespace. Added in feature level 9."""
 
     namespace: str
     handler: str
     deleted_bytes: int = 0
     trashed_bytes: int = 0
     unknown_sizes: int = 0
-    """Cleanups that removed something of unknown size."""
+    """How many cleanups removed a target of unknown size."""
 
 
 class Tombstone(Record, frozen=True):
-    """What is remembered of a cleaned resource."""
+    """The record that remains after a resource has been cleaned."""
 
     FIELDS_ALWAYS: ClassVar[int] = 9
     FIELDS_WEIGHED: ClassVar[int] = 13
@@ -889,11 +1056,11 @@ class Tombstone(Record, frozen=True):
     outcome: CleanupOutcome = CleanupOutcome.UNREPORTED
     last_holder: str = ""
     number: int = 0
-    """Its key in the record of deletions: the index of its event. 0 before feature level 7."""
+    """The tombstone's key in `State.deletions`, which is the index of the cleanup's event. 0 before feature level 7."""
     steps: Steps | None = None
-    """With several cleanups, `cleanup` and `outcome` are those of the last one that is done."""
+    """The resource's cleanups, if it had several. `cleanup` and `outcome` then describe the last one that finished."""
     outcomes: Outcomes = ()
-    """With several cleanups, those of all that are done."""
+    """The outcomes of all finished cleanups, if the resource had several."""
     trash: TrashTimes = ()
 
 
@@ -934,27 +1101,32 @@ class Namespace(Record, frozen=True):
     brake_known_holders: int = 0
     """How many holders there were when the brake engaged."""
     cleanups_not_before_ms: int = 0
-    """After a brake is released, holders have until then to adopt their orphans."""
+    """When the wait after a release of the brake ends. Until then, returning holders can lease their orphans again."""
     brake_wait_ms_max: int = 86_400_000
-    """How long a brake waits for missing holders. Feature level 7."""
+    """The longest time that an engaged brake waits for missing holders. Added in feature level 7."""
     silence_wait_ms: int = 3_600_000
-    """How long a silent session outlives its TTL. It has no effect before feature level 11."""
+    """How long a silent holder's session stays alive after its TTL has passed. It has no effect before feature level
+    11.
+    """
     scratch_grace_ms: int | None = None
-    """It shortens `grace_ms_min` for finished scratch: see `State.grace_ms`. Feature level 11."""
+    """A shorter minimum grace for temporary resources that only their creator has leased, and has released.
+
+    See `State.grace_ms`. Added in feature level 11.
+    """
 
 
 class MemberRole(StrEnum):
-    """A member's wanted role. The leader changes Raft's configuration to match it."""
+    """The role that a member should have. The leader changes Raft's configuration to match this role."""
 
     VOTER = "voter"
     LEARNER = "learner"
-    """Added: it gets the log, and votes once it has caught up."""
+    """The member has just been added. It receives the log, and becomes a voter once it has caught up."""
     LEAVING = "leaving"
-    """Removed: it votes until Raft's configuration drops it. Then its record is deleted."""
+    """The member is being removed. It votes until Raft's configuration drops it, and then its record is deleted."""
 
 
 class MemberRecord(Record, frozen=True):
-    """A node on record, with its addresses and its wanted role."""
+    """The record of one node of the cluster, with its addresses and the role that it should have."""
 
     FIELDS_ALWAYS: ClassVar[int] = 7
 
@@ -963,27 +1135,32 @@ class MemberRecord(Record, frozen=True):
     http: str
     raft: str
     version: str
-    """Empty until the node has registered."""
+    """The node's software version, or empty until the node has registered."""
     disk_id: str
-    """Empty until a data folder is known for this member. After that, no other folder is accepted."""
+    """The id of the member's data folder, or empty until it is known. Once it is set, no other folder is accepted."""
     feature_level: int
-    """What it can read, see `features`; 0 until it has registered."""
+    """The highest feature level that the node can read (see `features`), or 0 until the node has registered."""
     peer: str = ""
     """The address to which other nodes forward operations. Empty in records of feature level 1."""
     role: MemberRole = MemberRole.VOTER
 
 
 HISTORY_MIB_DEFAULT = 64
-"""Also the lowest setting: late refusals and a restore's quarantine read ended leases."""
+"""The default memory budget, in MiB, for the records of ended leases and cleanups.
+
+This is also the lowest allowed value, because `lockouts` and `quarantine` depend on the records of ended leases.
+"""
 
 
 class Bounds(Record, frozen=True):
-    """Replicated bounds: every node applies by these, and only an operation changes them."""
+    """Cluster-wide limits. They are replicated so that all nodes apply the same ones, and only an operation changes
+    them.
+    """
 
     ttl_ms_min: int = 100
     ttl_ms_max: int = 30 * 24 * 3_600_000
     expirations_per_batch_max: int = 250
-    """Leases that one sweep or one `ReleaseHolder` ends. Both delay every other call."""
+    """The most leases that one sweep or one `ReleaseHolder` may end. All other calls have to wait meanwhile."""
     request_age_ms_max: int = 60_000
     requests_max: int = 1_000_000
     events_max: int = 10_000
@@ -995,21 +1172,26 @@ class Bounds(Record, frozen=True):
     namespaces_max: int = 1_000
     members_max: int = 15
     claim_ms_max: int = 15 * 60_000
-    """From feature level 9 on, `LONG_CLAIM_MS_MAX` applies instead."""
+    """The longest duration of a claim before feature level 9.
+
+    From that level on, `LONG_CLAIM_MS_MAX` applies instead.
+    """
 
 
 LONG_CLAIM_MS_MAX = 25 * 3_600_000
 SHORT_CLAIM_MS_MAX = 300_000
-"""A longer claim counts as a delay: see `lateness`."""
+"""The longest claim that is not tracked as a delay of its cleanup: see `lateness`."""
 
 
 class RequestRecord(Record, frozen=True):
-    """The remembered answer to a `request_id`."""
+    """The stored result of a request, so that a retry with the same `request_id` gets the same response."""
 
     payload_hash: int
     recorded_ms: int
     subject: str
-    """The result: `lease:ID`, `session:ID`, or `outcome:` and an operator's encoded outcome."""
+    """What the request produced: `lease:ID`, `session:ID`, or `outcome:` and the encoded outcome of an operator's
+    call.
+    """
 
 
 class EventType(StrEnum):
@@ -1074,23 +1256,27 @@ class Event(Record, frozen=True):
     token: int = 0
     detail: str = ""
     outcome: CleanupOutcome = CleanupOutcome.UNREPORTED
-    """Set for `CLEANUP_DONE` and `CLEANUP_STEP_DONE`."""
+    """How the cleanup ended. Set for `CLEANUP_DONE` and `CLEANUP_STEP_DONE` events."""
     outcomes: Outcomes = ()
-    """At the end of a resource that was kept, or had several cleanups."""
+    """The outcome of each cleanup. Set in the final event of a resource that was kept, or had several cleanups."""
     trash_until_ms: int = 0
-    """Of a step, or the latest of a resource that ends: see `TrashTimes`."""
+    """The Unix time in ms until which the cleanup's target stays in a trash, or 0: see `TrashTimes`.
+
+    In a resource's final event, this is the latest such time among all its cleanups.
+    """
 
 
 class Chronicle(Record, frozen=True):
-    """Failures and interventions in a name's latest generation, which `explain` shows after the event ring moves on.
+    """The stored events about failures and operator actions for the latest generation of a resource name.
 
-    A resource that is only leased and released has none. A new generation begins without one.
+    `explain` can still show these events after they have left the ring buffer of all events. A resource that is only
+    leased and released has no chronicle, and each new generation begins without one.
     """
 
     namespace: str
     name: str
     events: tuple[Event, ...]
-    """By rising index."""
+    """The events, oldest first."""
 
     @override
     def written(self) -> Sequence[object]:
@@ -1098,42 +1284,46 @@ class Chronicle(Record, frozen=True):
 
 
 class TimeNote(Record, frozen=True):
-    """One moment in both cluster time and time of day."""
+    """One moment in both cluster time and Unix time, from which other cluster times are converted to a time of day."""
 
     at_ms: int
     """The cluster time from which the note applies."""
     unix_ms: int
-    """The same moment in milliseconds since 1970; 0: not known."""
+    """The Unix time in ms that corresponds to `at_ms`, or 0 if it is unknown."""
     event_index: int
-    """The last event before the note. An epoch begins at the stamp at which the last one ended, perhaps hours ago, so
-    only the index separates their events.
+    """The index of the last event before this note.
+
+    Cluster time stops while there is no leader, so events that are hours apart can have the same cluster time. Only
+    their indexes show which note applies to them.
     """
 
 
 class Wire(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base of all messages between nodes.
+    """The base class of all messages between nodes.
 
-    Tags and field order are the wire format: append fields with defaults, never reorder, never reuse a tag. The tags of
-    operations are in `forms`.
+    Tags and field order are part of the wire format: append new fields with defaults, never reorder fields, and never
+    reuse a tag. The tags of operations are defined in `forms`.
     """
 
 
 class Entry(Wire, frozen=True, forbid_unknown_fields=True):
-    """Base of batches and operations. An unknown field is an error: a node that dropped it would diverge."""
+    """The base class of batches and operations. An unknown field is an error, because a node that ignored it would
+    diverge.
+    """
 
 
 class FleetSettings(Record, frozen=True):
-    """When the fleet's brake engages."""
+    """The thresholds at which the fleet's brake engages. That brake counts missing holders across all namespaces."""
 
     enabled: bool = True
     holders_min: int = 5
-    """At least this many holders must be missing."""
+    """The minimum number of holders that must be missing for the brake to engage."""
     share: float = 0.5
-    """More than this share of all holders must be missing, too."""
+    """The fraction of all holders that the missing holders must exceed for the brake to engage."""
 
 
 class FleetBrake(Record, frozen=True):
-    """The settings and state of the fleet's brake. Feature level 4."""
+    """The settings and state of the fleet's brake, which covers all namespaces. Added in feature level 4."""
 
     settings: FleetSettings = FleetSettings()
     revision: int = 1
@@ -1141,33 +1331,42 @@ class FleetBrake(Record, frozen=True):
     since_ms: int = 0
     reason: str = ""
     known_holders: int = 0
-    """How many holders there were when it engaged."""
+    """How many holders there were when the brake engaged."""
     checked_ms: int = 0
-    """When it was last evaluated while engaged."""
+    """When the engaged brake last checked whether its holders have returned."""
     cleanups_not_before_ms: int = 0
-    """After it is released, holders have until then to adopt their orphans."""
+    """When the wait after a release of the brake ends. Until then, returning holders can lease their orphans again."""
 
 
 class StoreRecord(Record, frozen=True):
-    """One place in which a handler deletes: see `Store` in the handlers' interface. Feature level 9."""
+    """A store in which a handler deletes things, such as a folder or a bucket: see `Store` in `handlers/interface.py`.
+
+    Added in feature level 9.
+    """
 
     name: str
     place: str
     prefix: str
-    """How the handler begins the targets in it."""
+    """The prefix that the handler currently gives to the targets in this store."""
     options: str
-    """A digest of the handler's kind, and of what else decides what it deletes there."""
+    """A hash of the handler's kind, and of the other settings that decide what the handler deletes in this store."""
     id: str = ""
     spelling: str = ""
-    """How the cluster begins those targets: the prefix that the store had when it was first recorded."""
+    """The prefix under which the cluster records this store's targets: the store's `prefix` when it was first
+    recorded.
+    """
 
 
 ANY_HANDLER = ""
-"""Its row says that any handler may have been used before there was a record. The first record ends it."""
+"""The key of a special `HandlerStores` row, which means that any handler may have been used before stores were
+recorded.
+
+The row is removed when stores are first recorded.
+"""
 
 
 class HandlerStores(Record, frozen=True):
-    """A handler that was used, with its stores once they are known. Feature level 9."""
+    """A handler that has been used, together with its stores once they are known. Added in feature level 9."""
 
     handler: str
     stores: tuple[StoreRecord, ...] = ()
@@ -1175,46 +1374,52 @@ class HandlerStores(Record, frozen=True):
 
 
 class Breaker(Record, frozen=True):
-    """The open circuit breaker of a handler. Feature level 4."""
+    """A handler's open circuit breaker, which pauses the handler's cleanups. Added in feature level 4."""
 
     handler: str
     reason: str
     since_ms: int
     trial_ms: int
-    """The first stamp at which a trial may be claimed."""
+    """The earliest cluster time at which one cleanup may be claimed as a trial of whether the handler works again."""
     pause_ms: int
-    """How long it waits before that trial; the next pause is twice as long."""
+    """The length of the pause before the next trial. It doubles after a failed trial, up to `pause_ms_max`."""
     pause_ms_max: int
     trial_token: int = 0
-    """The claim that is the trial; 0: none is under way."""
+    """The token of the claim that is running as the trial, or 0 if no trial is running."""
     failed_trials: int = 0
 
 
 class DigestNote(Record, frozen=True):
-    """The state's digest right after an entry, as a leader noted it and as other nodes reported it."""
+    """The leader's digest of the state right after one log entry, with the digests that other nodes reported for it."""
 
     index: int
     digest: int
     noted_by: str
     reports: tuple[tuple[str, int], ...] = ()
-    """(node, its own digest), by rising node; empty as long as nobody differs."""
+    """The reported (node id, digest) pairs, sorted by node id. Empty as long as no node's digest differs."""
 
     @property
     def differs(self) -> bool:
+        """True if any node has reported a digest that differs from the leader's."""
         return any(digest != self.digest for _, digest in self.reports)
 
 
 class Quarantine(Record, frozen=True):
-    """The wait for holders whose leases the restore may have lost."""
+    """The cluster's wait after a restore, in which holders can re-register the leases that the restore may have
+    lost.
+    """
 
     wait_ms: int
-    """How long, from when an operator resumes."""
+    """The length of the wait, which starts when an operator resumes cleanups."""
     until_ms: int | None = None
-    """The first stamp at which a cleanup may be claimed again; None before an operator has resumed."""
+    """The cluster time from which cleanups may be claimed again, or None until an operator has resumed cleanups."""
 
 
 class NamespaceWait(Record, frozen=True):
-    """A namespace's own `Quarantine`, in place of the cluster's. Feature level 10."""
+    """One namespace's own wait after a restore, which overrides the cluster's `Quarantine`.
+
+    Added in feature level 10.
+    """
 
     namespace: str
     wait_ms: int
@@ -1222,51 +1427,57 @@ class NamespaceWait(Record, frozen=True):
 
 
 class Doubt(Record, frozen=True):
-    """Which things of a namespace are in doubt after a restore: see `doubts`. Feature level 11."""
+    """Records which of a namespace's resources are in doubt, because a restore may have lost their keeps.
+
+    Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11.
+    """
 
     namespace: str
     token: int
-    """Tells this doubt from those that an operator has ended."""
+    """A unique number that distinguishes this doubt from earlier ones, which an operator has ended."""
     generation_max: int
-    """It covers no later resource."""
+    """The highest resource generation that can be in doubt."""
     before_incarnation: int = 0
-    """It covers all resources of earlier incarnations. 0: it covers only what was registered anew."""
+    """All resources from incarnations before this one are in doubt. If 0, only re-registered resources are."""
 
 
 class Conflict(StrEnum):
-    """What a root's memory of the log has shown."""
+    """The ways in which the progress file that the leader writes in each root can contradict the cluster's log."""
 
     AHEAD = "ahead"
-    """It knows entries of this incarnation that the log lacks."""
+    """The root's progress file refers to log entries of this incarnation that the log does not have."""
     SUPERSEDED = "superseded"
-    """A later incarnation has taken it over."""
+    """A later incarnation of the cluster has taken over the root."""
     CONTESTED = "contested"
-    """Another incarnation had it first, and ran on after the restore."""
+    """Another incarnation of the cluster used the root first, and kept running after the restore."""
 
 
 class RootConflict(Record, frozen=True):
-    """Why nothing is cleaned in a root: see `cleanup/root_watch.py`. Feature level 11."""
+    """A conflict that stops all cleanups in one root: see `cleanup/root_watch.py`. Added in feature level 11."""
 
     id: str
-    """The root's id, or its path if it has none."""
+    """The root's id, or its path if the root has no id."""
     kind: Conflict
     incarnation: int
-    """The one that the root names."""
+    """The cluster incarnation that is recorded in the root's progress file."""
 
 
 class ReusedRoot(Record, frozen=True):
-    """A root that an earlier cluster with the same id has cleaned: see `reused_roots`. Feature level 12."""
+    """A root in which an earlier cluster with the same id has run cleanups: see `reused_roots`.
+
+    Added in feature level 12.
+    """
 
     progress_file: str
-    """The path of the file that an operator removes to let all cleanups go on."""
+    """The path of the root's progress file. An operator removes this file to let all cleanups continue."""
 
 
 HostKey = tuple[str, str]
-"""A `per_host` handler, and the id of one of its hosts."""
+"""The key of a worker's host: (name of a `per_host` handler, host id)."""
 
 
 class AbsentHost(Record, frozen=True):
-    """A host that has resources and no worker: see `absent_hosts`. Feature level 12."""
+    """A host that has resources but no connected worker: see `absent_hosts`. Added in feature level 12."""
 
     handler: str
     host: str
@@ -1274,14 +1485,20 @@ class AbsentHost(Record, frozen=True):
 
 
 class FoundingTime(Record, frozen=True):
-    """The first time of day in a cluster's log. No temporary name was drawn before it. Feature level 12."""
+    """The first Unix time in the cluster's log. Every temporary name of this cluster was generated after this time.
+
+    Added in feature level 12.
+    """
 
     incarnation: int
     unix_ms: int
 
 
 class AwaitedHold(Record, frozen=True):
-    """The hold that a name gets when it is given a cleanup: see `lockouts`. Feature level 10."""
+    """A hold that will be placed as soon as the resource with this name has a cleanup: see `lockouts`.
+
+    Added in feature level 10.
+    """
 
     namespace: str
     name: str
@@ -1289,37 +1506,43 @@ class AwaitedHold(Record, frozen=True):
 
 
 class Restore(Record, frozen=True):
-    """The beginning of an incarnation."""
+    """The record of a restore from a backup, which begins a new incarnation of the cluster."""
 
     incarnation: int
     clock_ms: int
     last_token: int
-    """The highest token that the backup had drawn."""
+    """The highest fencing token that had been issued in the restored state."""
 
 
 class Succession(Record, frozen=True):
-    """The next incarnation, as `restoring.begin_incarnation` begins it."""
+    """The parameters with which `restoring.begin_incarnation` starts the cluster's next incarnation after a restore."""
 
     FIELDS_ALWAYS: ClassVar[int] = 5
 
     incarnation: int
     members: tuple[MemberRecord, ...]
-    """The founding members."""
+    """The founding members of the new incarnation."""
     source: str
-    """For people: what it is restored from."""
+    """A human-readable description of the backup from which the cluster is restored."""
     incarnation_id: str = ""
-    """Random. Empty if a reader may lack `Features.incarnation_ids`; then the first leader with a storage draws one."""
+    """The random id of the new incarnation.
+
+    Empty if a member may lack `Features.incarnation_ids`. The first leader that has a storage then generates the id.
+    """
     left_out_ttl_ms: int = 0
-    """The longest known TTL among the entries that are not restored, apart from the next."""
+    """The longest known TTL in the log entries that are not restored, not counting the TTLs in `left_out_ttls`."""
     left_out_ttls: tuple[tuple[str, int], ...] = ()
-    """(namespace, its longest timer or ticket) among those entries. Feature level 10."""
+    """(namespace, longest TTL of a timer or ticket) for the log entries that are not restored.
+
+    Added in feature level 10.
+    """
 
 
 class LaterEntry(Record, frozen=True):
-    """A log entry that follows a snapshot."""
+    """A log entry that is applied on top of a snapshot during a restore."""
 
     index: int
     payload: bytes
-    """Empty when it is skipped."""
+    """The encoded batch, or empty if the entry is skipped."""
     skipped: int | None = None
-    """Its checksum, when an operator wants it skipped (`Machine.skip`)."""
+    """The entry's checksum if an operator has ordered it to be skipped (see `Machine.skip`), and otherwise None."""

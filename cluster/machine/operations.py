@@ -1,9 +1,10 @@
-"""Every operation that the log carries, one type for each.
+"""The operations that the replicated log carries, with one type for each.
 
-The receiving node builds an operation, and it enters the log unchanged. Only `apply` gives it an outcome. `entered_ms`
-is the cluster time at which it entered the cluster: `apply` refuses one older than `Bounds.request_age_ms_max`.
+The node that receives a request builds the operation, which enters the log unchanged. Only `Machine.apply` decides its
+outcome. `entered_ms` is the cluster time at which the request was received: `apply` refuses an operation that is older
+than `Bounds.request_age_ms_max`.
 
-`forms` says how each is written and which feature level that takes, and `validation` checks the arguments.
+`forms` defines how each operation is encoded and which feature level it needs. `validation` checks the arguments.
 """
 
 from enum import StrEnum
@@ -29,11 +30,11 @@ from garbagetruck.cluster.machine.model import (
 )
 
 Settled = Literal["voter", "gone"]
-"""A member's status in Raft's configuration."""
+"""A member's status in Raft's configuration after a membership change has finished."""
 
 
 class OnCluster(Entry, frozen=True):
-    """The first fields of an operator's operation on the whole cluster."""
+    """The base class of an operator's operations on the whole cluster, with the fields that they all start with."""
 
     entered_ms: int
     request_id: str
@@ -42,7 +43,7 @@ class OnCluster(Entry, frozen=True):
 
 
 class OnResource(Entry, frozen=True):
-    """The first fields of an operator's operation on one resource."""
+    """The base class of an operator's operations on one resource, with the fields that they all start with."""
 
     entered_ms: int
     namespace: str
@@ -52,28 +53,29 @@ class OnResource(Entry, frozen=True):
 
 
 class Caller(Record, frozen=True):
-    """Who asks, as the receiving node authenticated it.
+    """The identity of the client that made a request, as the receiving node authenticated it.
 
-    Acquires and renewals record when its certificate expires (`lockouts`). With a caller, holds are limited to the
-    actor's own. The receiving node checks whose lease or session an id names, since that never changes.
+    Acquires and renewals record when the caller's certificate expires: see `lockouts`. A hold operation that has a
+    caller may affect only the actor's own holds. The ownership of a lease or session never changes, so the receiving
+    node checks that itself.
     """
 
     grant: str
     expires_unix_ms: int = 0
-    """When its certificate expires; 0: it has none."""
+    """When the caller's certificate expires, in Unix ms. 0 if the caller has no certificate."""
 
 
 # -- The cluster and its members ---------------------------------------------------------------------------------------
 
 
 class EnterEpoch(Entry, frozen=True):
-    """First operation of a leader's term. Leading begins when it is applied."""
+    """The first operation of a leader's term. The node begins to act as the leader once this is applied."""
 
     leader: str
 
 
 class CreateCluster(Entry, frozen=True):
-    """The very first operation of a cluster; refused ever after."""
+    """Found the cluster. This is the first operation of a new cluster, and is refused if the cluster already exists."""
 
     cluster_id: str
     incarnation: int
@@ -81,7 +83,7 @@ class CreateCluster(Entry, frozen=True):
 
 
 class RegisterMember(Entry, frozen=True):
-    """A node states its addresses and version; refused for an unknown member or a foreign disk."""
+    """Record a node's addresses and version. Refused if the node is not a member, or has a different data folder."""
 
     member: MemberRecord
 
@@ -91,7 +93,10 @@ class SetBounds(Entry, frozen=True):
 
 
 class AddMember(OnCluster, frozen=True):
-    """Add a learner. Only the id, addresses and disk of `member` count; the node registers the rest itself."""
+    """Add a member as a learner.
+
+    Only the id, addresses and disk id of `member` are used; the node registers the rest.
+    """
 
     member: MemberRecord
 
@@ -103,21 +108,23 @@ class RemoveMember(OnCluster, frozen=True):
 
 
 class SettleMember(Entry, frozen=True):
-    """Proposed by the leader only, once Raft's configuration is what a member's record wants."""
+    """Record that Raft's configuration has been changed to match a member's record. Only the leader proposes this."""
 
     member_id: str
     settled: Settled
 
 
 class NoteDigest(Entry, frozen=True):
-    """The leader's digest right after the entry at `index`, for the other nodes to compare."""
+    """Publish the leader's digest of the state right after the entry at `index`, for the other nodes to compare
+    with.
+    """
 
     index: int
     digest: int
 
 
 class ReportDigest(Entry, frozen=True):
-    """A node's own digest for a noted entry, sent because some node differs."""
+    """Report a node's own digest for an entry from `NoteDigest`. Nodes send this only if some node's digest differs."""
 
     index: int
     node_id: str
@@ -125,19 +132,23 @@ class ReportDigest(Entry, frozen=True):
 
 
 class NameIncarnation(Entry, frozen=True):
-    """Give the incarnation its random id, once. Storage uses it to distinguish incarnations of the same number."""
+    """Set the incarnation's random id, once.
+
+    The storage uses the id to distinguish incarnations with the same number.
+    """
 
     id: str
 
 
 class KeepChronicles(Entry, frozen=True):
-    """Keep resources' stories from here on: every member can read them."""
+    """Start storing a `Chronicle` of events for resources. The leader proposes this once every member can read them."""
 
 
 class AdoptLevel(Entry, frozen=True):
-    """Give existing operations the effects of feature level `level` from here on.
+    """Switch the cluster to the behaviour of feature level `level` for all later operations.
 
-    Earlier entries replay as they were first applied: changed behaviour asks `State.features`.
+    Earlier log entries still replay as they were first applied, because every change of behaviour checks
+    `State.features`.
     """
 
     level: int
@@ -147,53 +158,61 @@ class AdoptLevel(Entry, frozen=True):
 
 
 class AcquireLease(Entry, frozen=True):
+    """Create a lease on a resource, and create the resource too if it does not exist yet."""
+
     entered_ms: int
     namespace: str
     request_id: str
     lease_id: str
-    """Drawn by the receiving node: unguessable, 26 characters."""
+    """The id of the new lease: 26 unguessable random characters, generated by the receiving node."""
     resource: str
     holder: str
-    """May be empty with a session: then it is the session's."""
+    """The holder's name. It may be empty for a lease in a session, which then uses the session's holder."""
     ttl_ms: int
-    """0 with a session, whose TTL is then the lease's."""
+    """The lease's TTL. 0 for a lease in a session, which uses the session's TTL."""
     session_id: str = ""
     cleanup: CleanupSpec | None = None
     grace_ms: int = 0
-    """Wanted grace after the last lease; the namespace's minimum holds in any case."""
+    """The requested grace between the end of the last lease and the cleanup. The namespace's minimum still applies."""
     labels: Labels = ()
     renewed: bool = False
-    """The holder will renew it. Otherwise the lease begins as a timer."""
+    """True if the holder promises to renew the lease, which makes it a heartbeat. Otherwise it begins as a timer."""
     existing: bool = False
-    """Refuse if the resource does not exist, instead of creating it."""
+    """If True, refuse the acquire if the resource does not exist, instead of creating the resource."""
     later: tuple[CleanupSpec, ...] = ()
-    """The cleanups that follow `cleanup`, in order."""
+    """Further cleanups to run after `cleanup`, in order."""
     caller: Caller | None = None
     unkeep: bool = False
-    """Take back the namespace's keeps of the cleanups' targets, and of everything within them."""
+    """If True, cancel the namespace's keeps of the cleanups' targets, and of everything inside those targets."""
     generation: int = 0
-    """Refuse unless the resource is in this generation; 0: any."""
+    """The generation that the resource must be in, or else the acquire is refused. 0 accepts any generation."""
     unkeep_all: bool = False
-    """With `unkeep`: also the keeps that were made under other names."""
+    """If True, `unkeep` also cancels the keeps that were made under other resource names."""
     lost_generation: int = 0
-    """The holder had a lease in this generation, and a restore has lost it."""
+    """The generation in which the holder had a lease that a restore has lost, or 0 for an ordinary acquire."""
     only_comeback: bool = False
-    """Set by a leader that has no room for new leases: refuse it unless it is a comeback."""
+    """If True, refuse the acquire unless it is a comeback, which replaces an expired lease: see `comebacks`.
+
+    The leader sets this when it has no room for new leases.
+    """
     is_ticket: bool = False
     ticket_id: str = ""
-    """The lease of the ticket by which the holder has the resource."""
+    """The lease id of the ticket through which the holder received the resource, if there is one."""
     is_drawn: bool = False
-    """The holder has just drawn the names of the resource and its target. It is set only after a recent restore."""
+    """True if the holder has just generated the names of the resource and its target at random.
+
+    Before `Features.scratch_graces`, this is set only after a recent restore.
+    """
 
 
 class RenewLeases(Entry, frozen=True):
-    """Renew many leases at once; renewing an attached lease renews its session."""
+    """Renew several leases in one operation. Renewing a lease that belongs to a session renews the whole session."""
 
     entered_ms: int
     namespace: str
     lease_ids: tuple[str, ...]
     ttl_ms: int = 0
-    """New TTL for leases without a session; 0 keeps each lease's own."""
+    """A new TTL for the leases that have no session. 0 leaves each lease's TTL unchanged."""
     caller: Caller | None = None
 
 
@@ -202,49 +221,62 @@ class ReleaseLeases(Entry, frozen=True):
     namespace: str
     lease_ids: tuple[str, ...]
     keep_resource: bool = False
-    """Make the resource permanent. See `Features.keep_while_in_use`."""
+    """If True, make each lease's resource permanent. See `Features.keep_while_in_use`."""
     on_behalf: bool = False
-    """Somebody other than the holder releases. The holder may rely on each lease until its deadline."""
+    """True if somebody other than the holder releases the leases.
+
+    The holder may still rely on each until its deadline.
+    """
     actor: str = ""
-    """With `on_behalf` only, as is `reason`."""
+    """Who releases the leases. Both `actor` and `reason` are set only with `on_behalf`."""
     reason: str = ""
     unanswered: bool = False
-    """With `on_behalf`: the holder never got these leases. One may have been a comeback, which it can then repeat."""
+    """True if the holder never received the response that granted these leases. Set only with `on_behalf`.
+
+    If one of the leases was a comeback after an expiry, the holder may then repeat that comeback.
+    """
     moved_away: bool = False
-    """The holder has seen that the name of each thing is gone."""
+    """True if the holder has seen that the target of each lease's resource has been renamed or removed."""
     kept_as: bool = False
-    """With `moved_away`: it has renamed each to a kept name."""
+    """True if the holder has renamed each target to a name that is kept. Set only with `moved_away`."""
 
 
 class KeepTarget(Entry, frozen=True):
-    """Keep the target of a cleanup, without a lease. A repetition changes nothing."""
+    """Make a cleanup's target permanent, without needing a lease on it. This operation is idempotent."""
 
     entered_ms: int
     namespace: str
     holder: str
     name: str
-    """The keep's name, if no resource owns the target."""
+    """The resource name under which the keep is recorded, if no resource owns the target."""
     cleanup: CleanupSpec | None
-    """None: only the name is kept, because a restore has lost the resource, and the caller knows no cleanup."""
+    """The cleanup whose target is to be kept.
+
+    If None, only the name is kept. That happens when a restore has lost the resource, and the caller does not know its
+    cleanup.
+    """
     generation: int = 0
-    """The owner that is kept with it. Any other owner refuses it."""
+    """The generation of the resource that owns the target, and is kept with it. Any other owner causes a refusal."""
     is_destination: bool = False
-    """The caller is about to put a file or folder there, so no resource may own anything within it either."""
+    """True if the caller is about to put a file or folder at the target, so no resource may own anything inside it."""
     is_repeat: bool = False
-    """A restore has lost this keep. The owners in its way get a hold."""
+    """True if this repeats a keep that a restore has lost. Resources whose targets conflict with it then get a hold."""
     labels: Labels = ()
-    """Only for the history."""
+    """Labels to record with the keep in the history. They have no other effect."""
 
 
 class ReleaseHolder(Entry, frozen=True):
-    """Release up to `limit` leases of a holder; the outcome says how many remain."""
+    """Release up to `limit` of a holder's leases. The outcome reports how many leases remain."""
 
     entered_ms: int
     namespace: str
     holder: str
     limit: int
     on_behalf: bool = False
-    """As in `ReleaseLeases`."""
+    """True if somebody other than the holder releases the leases.
+
+    The holder may still rely on each until its deadline.
+    """
     actor: str = ""
     reason: str = ""
 
@@ -258,11 +290,11 @@ class OpenSession(Entry, frozen=True):
     ttl_ms: int
     caller: Caller | None = None
     resumes: bool = False
-    """It replaces a session that expired."""
+    """True if the new session replaces a session of the same holder that has expired."""
     only_comeback: bool = False
-    """As in `AcquireLease`."""
+    """If True, refuse unless the holder needs this session to replace expired leases: see `comebacks`."""
     ticket_id: str = ""
-    """The lease of a ticket whose resource the holder is about to lease."""
+    """The lease id of a ticket whose resource the holder is about to lease in this session, if there is one."""
 
 
 class RenewSessions(Entry, frozen=True):
@@ -271,22 +303,22 @@ class RenewSessions(Entry, frozen=True):
     session_ids: tuple[str, ...]
     caller: Caller | None = None
     by_stream: bool = False
-    """It is no heartbeat: a node sends it because the holder's stream is open."""
+    """True if this is not a heartbeat from the holder, but a renewal that a node sends because the stream is open."""
     stream_id: str = ""
-    """The heartbeat opens this stream, which is the session's latest from now on."""
+    """The id of the stream that this heartbeat opens, if any. That stream becomes the session's latest stream."""
     on_time_ms: int = 0
-    """With that stream, a heartbeat is late after this long, or after half of the TTL."""
+    """The gap after which a heartbeat on the new stream counts as late. It is capped at half of the session's TTL."""
 
 
 class NoteStreamClosed(Entry, frozen=True):
-    """The client's side closed a session's stream before a heartbeat was overdue. Unknown ids are ignored."""
+    """Record that the client closed a session's stream before a heartbeat was overdue. Unknown ids are ignored."""
 
     entered_ms: int
     namespace: str
     session_id: str
     stream_id: str
     heard_ms: int
-    """When the session was last renewed, as the node saw it."""
+    """When the session was last renewed, according to the node that saw the close."""
 
 
 class CloseSession(Entry, frozen=True):
@@ -294,35 +326,44 @@ class CloseSession(Entry, frozen=True):
     namespace: str
     session_id: str
     on_behalf: bool = False
-    """As in `ReleaseLeases`."""
+    """True if somebody other than the holder closes the session. The holder may still rely on it until its deadline."""
     actor: str = ""
     if_silent_since_ms: int | None = None
-    """Close it only if its holder was last heard at this time, more than a TTL ago. None: close it in any case."""
+    """If set, close the session only if its holder last renewed it at this time, and more than a TTL ago."""
 
 
 class NoteRefusal(Entry, frozen=True):
-    """A node refused a call, which shows that the holder is alive. Unknown ids are ignored."""
+    """Record that access control refused a holder's call, which shows that the holder is alive: see `lockouts`.
+
+    Unknown ids are ignored.
+    """
 
     entered_ms: int
     namespace: str
     grant: str
-    """Empty: the caller proved none."""
+    """The name of the caller's grant, or empty if the caller's credentials matched no grant."""
     lease_ids: tuple[str, ...] = ()
     session_ids: tuple[str, ...] = ()
     holder: str = ""
-    """The renewal was for all leases of this holder."""
+    """The holder's name, if the refused call concerned all leases of one holder."""
     keep: bool = False
-    """The call was a release of `lease_ids` with `keep_resource`."""
+    """True if the refused call tried to keep resources, as a release of `lease_ids` with `keep_resource` does."""
     resources: tuple[tuple[str, str], ...] = ()
-    """(resource, the end of a holder's name): the call was to acquire them again."""
+    """(resource name, suffix of the holder's name) for each resource that the refused call tried to acquire again."""
     prefixes: tuple[str, ...] = ()
-    """The caller's credentials were valid for all holders that begin so."""
+    """Prefixes of holder names.
+
+    The caller's credentials used to be valid for every holder with one of these prefixes.
+    """
     proven: bool = False
-    """They were valid for `holder`."""
+    """True if the caller named `holder`, and its credentials used to be valid for that holder."""
     cause: LockoutCause | None = None
-    """No call was refused: holders of any namespace could not connect."""
+    """Why holders of any namespace could not connect.
+
+    Set only when this reports that problem, and not a refused call.
+    """
     lost: tuple[str, ...] = ()
-    """The call was to acquire these resources again, or with `keep` to keep them again, after a restore."""
+    """The resources that the refused call tried to acquire again after a restore, or to keep again if `keep` is set."""
 
 
 # -- Resources and cleanups --------------------------------------------------------------------------------------------
@@ -333,7 +374,7 @@ class PlaceHold(OnResource, frozen=True):
     reason: str
     caller: Caller | None = None
     duration_ms: int = 0
-    """0: it stays until it is removed."""
+    """How long the hold lasts. 0 means that it stays until somebody removes it."""
 
 
 class RemoveHold(OnResource, frozen=True):
@@ -342,17 +383,17 @@ class RemoveHold(OnResource, frozen=True):
 
 
 class ForgetResource(OnResource, frozen=True):
-    """Remove a resource without cleaning it; its leases end."""
+    """Remove a resource from the records without running its cleanup. Any leases on the resource end."""
 
     generation: int
-    """Only this generation; 0: the current one."""
+    """The generation that the resource must be in. 0 means the current generation."""
     reason: str
     force: bool = False
-    """Also while it has leases."""
+    """If True, forget the resource even if it still has leases."""
 
 
 class ClaimCleanup(Entry, frozen=True):
-    """The leader's executor proposes a claim only for a free slot."""
+    """Claim a due cleanup before attempting it. The leader's executor proposes this only when it has a free slot."""
 
     namespace: str
     resource: str
@@ -360,48 +401,62 @@ class ClaimCleanup(Entry, frozen=True):
     revision: int
     executor: str
     duration_ms: int
-    """How long the claim lasts, from the stamp of its batch."""
+    """How long the claim lasts, counted from the timestamp of its batch."""
     identity: str
     embargo_ms: int | None = None
-    """For a handler that cannot fence: name and target are under embargo for this long after the claim's deadline."""
+    """How long after the claim's deadline the resource's name and target cannot be leased again.
+
+    Set only for a handler that cannot fence, whose delayed delete request could otherwise remove a newer target.
+    """
     size_bytes: int | None = None
-    """Of the whole target, if the handler saw it."""
+    """The size of the whole target, if the handler observed it."""
     batches: BatchCounts = ()
-    """The batches of rows that the attempt may commit. Empty for a cleanup without batches."""
+    """How many batches of rows the attempt may commit in each step. Empty for a cleanup that does not use batches."""
 
 
 class ReportCleanup(Entry, frozen=True):
+    """Report the result of the cleanup attempt whose claim has this `token`."""
+
     namespace: str
     resource: str
     token: int
     result: ReportResult
     error: str = ""
     again_in_ms: int = 0
-    """The delay that the backend asks for; 0: none. Capped at `AGAIN_MS_MAX`."""
+    """The retry delay that the backend requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
     of_target: bool = False
-    """The failure concerns this target only, not its handler."""
+    """True if the failure concerns only this target, and does not suggest that the handler itself is failing."""
     last: bool = False
-    """`FAILED_FOR_GOOD` only because the handler's own limit of attempts is reached."""
+    """True if the result is `FAILED_FOR_GOOD` only because the handler's own limit on attempts has been reached."""
     untouched: bool = False
-    """A failure that certainly deleted nothing, and of which nothing can take effect later."""
+    """True if the attempt is known to have deleted nothing, and none of its requests can take effect later."""
     put_off: bool = False
-    """With `ACCEPTED`: the backend only asked to wait, which is no sign that the target exists."""
+    """True if the result `ACCEPTED` only means that the backend asked to wait, which does not prove the target
+    exists.
+    """
     detailed: bool = True
-    """False without `Features.cleanup_outcomes`. Then `DONE` may mean already gone, and no field follows `error`."""
+    """True if the report has the format of `Features.cleanup_outcomes`.
+
+    In the older format, `DONE` may also mean that the target was already gone, and no field after `error` is written.
+    """
     trash_until_ms: int = 0
-    """With `DONE`: the handler has the target in its trash until then, in milliseconds since 1970."""
+    """The Unix time in ms until which the target stays in the handler's trash. Set only with the result `DONE`."""
     unanswered: bool = False
-    """With a failure: the attempt began, and did not answer in time."""
+    """True if the attempt failed because it started but did not respond in time."""
     removed_bytes: int | None = None
-    """What this attempt has deleted, or moved into a trash. None: not known."""
+    """How many bytes this attempt has deleted or moved into a trash, or None if that is unknown."""
     lifts_embargo: bool = False
-    """The attempt has succeeded, and its handler's settings say that nothing of it can arrive later."""
+    """True if the claim's embargo is not needed, and can be lifted.
+
+    That is so if the attempt succeeded, and the handler's settings guarantee that none of its requests can arrive
+    later.
+    """
     batches: BatchReport | None = None
-    """What became of the batches that the claim has reserved."""
+    """How many of the row batches that the claim reserved have been committed. None for a cleanup without batches."""
 
 
 class PostponeCleanup(Entry, frozen=True):
-    """The handler observed the target before a claim, and answered "not yet"."""
+    """Postpone a due cleanup, because its handler inspected the target before the claim and responded "not yet"."""
 
     namespace: str
     resource: str
@@ -409,53 +464,55 @@ class PostponeCleanup(Entry, frozen=True):
     revision: int
     because: str
     again_in_ms: int = 0
-    """The delay that the backend asks for; 0: none. Capped at `AGAIN_MS_MAX`."""
+    """The retry delay that the backend requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
     is_locked: bool = False
     is_timed: bool = False
 
 
 class KeepCleanup(Entry, frozen=True):
-    """Proposed in place of a claim: the current cleanup ends without deleting anything."""
+    """End the resource's current cleanup without deleting anything. The leader proposes this instead of a claim."""
 
     namespace: str
     resource: str
     generation: int
     revision: int
     whole: bool
-    """The handler said to keep the whole resource. Otherwise the current target is kept already."""
+    """True if the handler decided to keep the whole resource. False if only the current target is already kept."""
     because: str = ""
 
 
 class OperatorVerdict(StrEnum):
+    """An operator's decision on what should happen to a cleanup."""
+
     RETRY = "retry"
-    """Try again, with the failures reset."""
+    """Try the cleanup again, and reset its failure count."""
     DONE = "done"
-    """The target is gone: it was removed by hand."""
+    """Treat the cleanup as finished, because somebody has removed the target by hand."""
     ABANDONED = "abandoned"
-    """The target stays, and the cluster stops tracking it."""
+    """Leave the target in place, and stop tracking it."""
     DISCARD = "discard"
-    """Like ABANDONED, but only for a dead letter, and actor and reason are optional."""
+    """Give up a dead letter and leave its target in place. Unlike with ABANDONED, actor and reason are optional."""
     NOW = "now"
-    """End an orphan's grace. Every other obstacle still counts."""
+    """End an orphan's grace immediately. Every other obstacle to its cleanup still applies."""
 
 
 class SettleCleanup(OnResource, frozen=True):
-    """An operator's verdict on a cleanup."""
+    """Apply an operator's decision on a cleanup, such as to retry it or to give it up."""
 
     verdict: OperatorVerdict
     reason: str
     generation: int = 0
-    """Only this generation; 0: the current one."""
+    """The generation that the resource must be in. 0 means the current generation."""
     revision: int = 0
-    """Only at this revision; 0: at any."""
+    """The revision that the resource must be at. 0 accepts any revision."""
     target: str | None = None
-    """With RETRY: try again at this target, which the cleanup's parameters name by now."""
+    """The new target for a RETRY, if the cleanup's parameters resolve to a different target than they first did."""
     short: bool = False
-    """A plain retry or discard in the form that every feature level reads: see `forms.shortened`."""
+    """True for a plain retry or discard in the short form that every feature level can read: see `forms.shortened`."""
 
 
 class PendingVerdict(Record, frozen=True):
-    """A verdict of DONE or ABANDONED that waits for the end of a claim."""
+    """An operator's verdict of DONE or ABANDONED that takes effect once the resource's running claim ends."""
 
     namespace: str
     name: str
@@ -468,7 +525,7 @@ class PendingVerdict(Record, frozen=True):
 
 
 class PauseCleanups(Entry, frozen=True):
-    """Pause one namespace, or with an empty one the whole cluster."""
+    """Pause the cleanups of one namespace, or of the whole cluster if `namespace` is empty."""
 
     entered_ms: int
     namespace: str
@@ -478,6 +535,8 @@ class PauseCleanups(Entry, frozen=True):
 
 
 class ResumeCleanups(Entry, frozen=True):
+    """Resume the cleanups of one namespace, or of the whole cluster if `namespace` is empty."""
+
     entered_ms: int
     namespace: str
     request_id: str
@@ -485,48 +544,54 @@ class ResumeCleanups(Entry, frozen=True):
     reason: str
     release_brake: bool = False
     end_wait: bool = False
-    """End the namespace's wait after a restore."""
+    """If True, end the namespace's wait after a restore, instead of lifting a pause."""
 
 
 class OpenBreaker(Entry, frozen=True):
-    """The leader saw that a handler keeps failing: claim nothing of it for `pause_ms`, then try."""
+    """Open the circuit breaker of a handler that keeps failing.
+
+    None of the handler's cleanups is claimed for `pause_ms`. After that, one cleanup is attempted as a trial.
+    """
 
     handler: str
     reason: str
     pause_ms: int
     pause_ms_max: int
-    """The pause doubles with each trial that fails, up to this."""
+    """The upper limit for the pause, which doubles after each failed trial."""
 
 
 class CloseBreaker(OnCluster, frozen=True):
-    """An operator closes a handler's circuit breaker."""
+    """Close a handler's circuit breaker at an operator's request."""
 
     handler: str
     reason: str
 
 
 class RecordStores(OnCluster, frozen=True):
-    """Replace the rows of these handlers, each with its next revision: the leader's new stores, or an operator's."""
+    """Replace the recorded stores of these handlers. Each row must have its handler's next revision.
+
+    The leader proposes this for new stores, and an operator does so to accept changed ones.
+    """
 
     rows: tuple[HandlerStores, ...]
 
 
 class NoteRootConflict(Entry, frozen=True):
-    """Record what the leader has found in a root. None: its conflict is over."""
+    """Record a conflict that the leader has found in a root, or clear the root's conflict if `conflict` is None."""
 
     root_id: str
     conflict: RootConflict | None
 
 
 class NoteReusedRoot(Entry, frozen=True):
-    """Record that an earlier cluster with the same id has cleaned a root, or that this no longer matters."""
+    """Record that an earlier cluster with the same id has run cleanups in a root, or clear that record."""
 
     progress_file: str
     is_reused: bool
 
 
 class NoteAbsentHost(Entry, frozen=True):
-    """Record that a host has no worker from now on, or drop that record."""
+    """Record that a host has no connected worker from now on, or clear that record."""
 
     handler: str
     host: str
@@ -534,7 +599,7 @@ class NoteAbsentHost(Entry, frozen=True):
 
 
 class DiscardAbsent(Entry, frozen=True):
-    """Give up a resource, if its host has had no worker for `absent_ms_max`."""
+    """Give up a resource without cleaning it, if its host has had no worker for `absent_ms_max`."""
 
     namespace: str
     resource: str
@@ -544,18 +609,18 @@ class DiscardAbsent(Entry, frozen=True):
 
 
 class SetFleetBrake(OnCluster, frozen=True):
-    """Make the fleet's brake, or change its settings."""
+    """Create the fleet's brake, which covers all namespaces, or change its settings."""
 
     settings: FleetSettings
     given: tuple[str, ...] = ()
-    """The settings to apply; the others are ignored. The leader gives none, only to create the brake."""
+    """The names of the `settings` to apply; the others are ignored. Empty when the leader only creates the brake."""
 
 
 class SetNamespace(Entry, frozen=True):
-    """Create a namespace or change its settings; `revision` 0 skips the check for a concurrent change.
+    """Create a namespace or change its settings. A `revision` of 0 skips the check for a concurrent change.
 
-    It carries only what the caller asked for, and nothing read from the state. So concurrent changes of different
-    settings both apply, and a retry is the same operation whatever happened in between.
+    The operation carries only what the caller requested, and nothing that was read from the state. So concurrent
+    changes of different settings both apply, and a retry is an identical operation whatever has happened in between.
     """
 
     entered_ms: int
@@ -567,25 +632,29 @@ class SetNamespace(Entry, frozen=True):
     brake: BrakeSettings
     revision: int = 0
     given: tuple[str, ...] | None = None
-    """The settings to apply, such as `limits.leases_max`; the others are ignored. None: all of them."""
+    """The settings to apply, such as `limits.leases_max`; the others are ignored. None applies all settings."""
     brake_wait_ms_max: int | None = None
-    """None: it stays as it is."""
+    """The new `Namespace.brake_wait_ms_max`, or None to leave it unchanged."""
     silence_wait_ms: int | None = None
-    """Likewise."""
+    """The new `Namespace.silence_wait_ms`, or None to leave it unchanged."""
     scratch_grace_ms: int | None = None
-    """Likewise, unless `grace_ms_min` rises, which unsets it."""
+    """The new `Namespace.scratch_grace_ms`. None leaves it unchanged, or unsets it if `grace_ms_min` is raised."""
 
 
 class BoundStories(OnCluster, frozen=True):
-    """Forget tombstones, ended leases, ended sessions and chronicles that are older than `age_ms`."""
+    """Set the maximum age of tombstones, ended leases, ended sessions and chronicles. Older ones are dropped."""
 
     age_ms: int
     first: bool = False
-    """Only if no bound is set yet: the leader's default must not override an operator's choice."""
+    """If True, apply only if no maximum age is set yet, so that the leader's default never overrides an operator's."""
 
 
 class SetLimits(OnCluster, frozen=True):
-    """Change the given limits. One below what is in use takes nothing away, except history and keeps."""
+    """Change the cluster-wide limits that are not None.
+
+    Lowering a limit below the current usage removes nothing, except for the memory budgets of the history and the
+    keeps.
+    """
 
     namespaces_max: int | None = None
     leases_per_resource_max: int | None = None
@@ -595,8 +664,10 @@ class SetLimits(OnCluster, frozen=True):
 
     @property
     def given(self) -> dict[str, int]:
-        limits = self.__struct_fields__[len(OnCluster.__struct_fields__) :]
-        return {name: value for name in limits if (value := getattr(self, name)) is not None}
+        """The limits that this operation sets, by field name."""
+        limit_names = self.__struct_fields__[len(OnCluster.__struct_fields__) :]
+        limits = {name: getattr(self, name) for name in limit_names}
+        return {name: value for name, value in limits.items() if value is not None}
 
 
 class DeleteNamespace(Entry, frozen=True):
@@ -626,7 +697,7 @@ NamespaceOperation = (
     | NoteRefusal
     | OfResource
 )
-"""Operations whose namespace must exist."""
+"""The operations that are refused unless their namespace exists."""
 
 OfCluster = (
     PauseCleanups
@@ -641,13 +712,13 @@ OfCluster = (
     | SetLimits
     | DeleteNamespace
 )
-"""An operator's operations on the whole cluster, or on a namespace that may be new."""
+"""An operator's operations on the whole cluster, or on a namespace that may not exist yet."""
 
 ClientOperation = NamespaceOperation | OfCluster
-"""What a node may submit for a client. All of them carry `entered_ms` and `namespace`."""
+"""The operations that a node may submit on behalf of a client. All of them have `entered_ms` and `namespace`."""
 
 ForwardedOperation = ClientOperation | RegisterMember | ReportDigest
-"""What a node may ask the leader to commit: its clients' operations, its own record, and its own digest."""
+"""The operations that any node may forward to the leader: those of clients, and the node's own record and digest."""
 
 LeadersOperation = (
     EnterEpoch
@@ -668,25 +739,29 @@ LeadersOperation = (
     | NoteAbsentHost
     | DiscardAbsent
 )
-"""What a leader's node proposes by itself."""
+"""The operations that only the leader proposes, without a request from a client."""
 
 Operation = ForwardedOperation | LeadersOperation
 
 Mutation = OfResource | OfCluster
-"""Operators' operations: remembered by request id together with their outcome."""
+"""An operator's operations. Their outcomes are stored by request id, so that a retry gets the same outcome."""
 
 WithCaller = AcquireLease | RenewLeases | OpenSession | RenewSessions | PlaceHold | RemoveHold
+"""The operations that have a `caller` field."""
 
 
 class Batch(Entry, frozen=True):
-    """One log entry. A proposer recognises its batches by `(proposer, sequence)`."""
+    """The operations of one log entry. The proposing node recognises its own batches by `(proposer, sequence)`."""
 
     format: int
-    """At least the level of every operation, so that a node of a lower level can say why it refuses the entry."""
+    """The feature level that a node needs to read this batch, which is at least that of each operation.
+
+    It lets a node with a lower level report why it cannot apply the entry.
+    """
     epoch: int
     at_ms: int
     proposer: str
     sequence: int
     operations: tuple[Operation, ...]
     unix_ms: int = 0
-    """The time of day at the stamp, when the state cannot derive it. It is not written while it is 0."""
+    """The Unix time in ms that corresponds to `at_ms`. It is 0, and is not encoded, if the state can derive it."""

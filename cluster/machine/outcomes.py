@@ -1,6 +1,8 @@
-"""What `apply` answers. A refusal is a value, not an exception: it changed nothing and says why.
+"""The outcomes that `Machine.apply` returns, one for each operation.
 
-Outcomes travel from the leader to the node that asked, so they are wire messages like the operations.
+A refusal is a value, not an exception: it means that the operation changed nothing, and gives the reason.
+
+The leader sends outcomes to the node that submitted the operation, so they are wire messages, like the operations.
 """
 
 from enum import StrEnum
@@ -9,13 +11,19 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cluster.machine.model import LeaseState, MemberRecord, NamespaceLimits, ResourceState, Wire
 
 NO_RETRY = -1
+"""The value of `Refused.retry_after_ms` if the refusal suggests no retry."""
 UNKEEP = "lease acquire --unkeep"
+"""The command that makes a kept thing temporary again. Several refusals recommend it."""
 RAISED_WITH = dict.fromkeys(["namespaces_max", "leases_per_resource_max", "holds_per_resource_max"], "namespace limits")
+"""For each limit, the command that raises it."""
 RAISED_WITH |= dict.fromkeys(NamespaceLimits.__struct_fields__, "namespace set")
 
 
 class Reason(StrEnum):
-    """Why an operation was refused. Stable names: clients see them as `ErrorInfo.reason`."""
+    """The reason why an operation was refused.
+
+    Clients see these names as `ErrorInfo.reason`, so they must not change.
+    """
 
     INVALID_ARGUMENT = "INVALID_ARGUMENT"
     STALE_EPOCH = "STALE_EPOCH"
@@ -65,23 +73,31 @@ class Reason(StrEnum):
 
 
 class Refused(Wire, frozen=True, tag=1):
+    """The outcome of an operation that was refused, and so changed nothing."""
+
     reason: Reason
     message: str
     field: str = ""
-    """The request's field at fault, when one is."""
+    """The name of the request field that caused the refusal, or empty if no single field did."""
     retry_after_ms: int = NO_RETRY
     metadata: tuple[tuple[str, str], ...] = ()
-    """The values that the message names, and under `advice` its command. A node of any version passes them on."""
+    """The values that the message mentions, as (key, value) pairs. The key `advice` has the recommended command.
+
+    A node of any version passes these pairs on to the client.
+    """
 
 
 def over_quota(who: str, limit: str, value: int, remedy: str = "") -> Refused:
-    message = f"{who} has reached {limit} = {value}{remedy and '; '}{remedy}"
+    """Return the refusal for a quota that has been reached: `who` has hit the setting `limit`, which is at `value`."""
+    message = f"{who} has reached {limit} = {value}"
+    if remedy:
+        message += f"; {remedy}"
     metadata = (("limit", limit), ("value", str(value)), ("advice", RAISED_WITH.get(limit, "")))
     return Refused(Reason.QUOTA_EXCEEDED, message, metadata=metadata)
 
 
 class LeaseView(Wire, frozen=True):
-    """A lease as it was when the batch was applied."""
+    """A read-only view of an active or ended lease, as it was when the batch was applied or the query was run."""
 
     id: str
     namespace: str
@@ -96,11 +112,14 @@ class LeaseView(Wire, frozen=True):
     ended_ms: int
     labels: tuple[tuple[str, str], ...]
     created_ms: int = 0
-    """0: an ended lease that is remembered without it."""
+    """When the lease was acquired. 0 for an ended lease whose record is too old to have this time."""
     renewed_ms: int = 0
-    """When its present TTL began: at its last renewal, or its session's. 0 when ended."""
+    """When the lease's current TTL began, at the last renewal of the lease or its session. 0 for an ended lease."""
     kind: LeaseKind | None = None
-    """None in the answer of an older leader, and for some leases that ended under an older level."""
+    """Whether the lease is a heartbeat, a timer or a ticket.
+
+    None in the response of an older leader, and for some leases that ended at an older feature level.
+    """
 
 
 class SessionView(Wire, frozen=True):
@@ -116,7 +135,7 @@ class SessionView(Wire, frozen=True):
 
 
 class LeaseGranted(Wire, frozen=True, tag=10):
-    """The fields after `lease` are unset without `Features.generations`."""
+    """The outcome of a successful acquire. The fields after `lease` are set only with `Features.generations`."""
 
     lease: LeaseView
     generation: int = 0
@@ -125,7 +144,7 @@ class LeaseGranted(Wire, frozen=True, tag=10):
 
 
 class LeasesRenewed(Wire, frozen=True, tag=11):
-    """`remaining_ms` has one number for each id; -1 for those in `refusals`."""
+    """The outcome of `RenewLeases`. `remaining_ms` has one entry per lease id, which is -1 if that id was refused."""
 
     remaining_ms: tuple[int, ...]
     refusals: tuple[tuple[int, Refused], ...]
@@ -135,7 +154,7 @@ class LeasesReleased(Wire, frozen=True, tag=12):
     released: int
     refusals: tuple[tuple[int, Refused], ...]
     remaining: int = 0
-    """Leases that the holder still has, where one entry could not end all that were meant (ReleaseHolder only)."""
+    """How many leases the holder still has, if one `ReleaseHolder` could not end them all. 0 for other operations."""
 
 
 class TargetKept(Wire, frozen=True, tag=13):
@@ -156,7 +175,7 @@ class SessionClosed(Wire, frozen=True, tag=22):
 
 
 class ResourceChanged(Wire, frozen=True, tag=30):
-    """Hold, unhold, retry, discard: the resource's revision and state afterwards."""
+    """The outcome of an operator's change to a resource, such as a hold or a retry: its new revision and state."""
 
     revision: int
     state: ResourceState
@@ -174,13 +193,13 @@ class CleanupReported(Wire, frozen=True, tag=41):
 
 
 class Acknowledged(Wire, frozen=True, tag=50):
-    """Done, with the revision of what changed (0 where there is none)."""
+    """The outcome of an operation that succeeded. `revision` is that of the changed record, or 0 if it has none."""
 
     revision: int = 0
 
 
 class MemberChanged(Wire, frozen=True, tag=60):
-    """The record of the member that was added; of one that was removed, as it was before."""
+    """The outcome of adding or removing a member. For a removal, `member` is the record from before the change."""
 
     member: MemberRecord
 
