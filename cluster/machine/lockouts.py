@@ -1,20 +1,24 @@
-"""Holders that the cluster itself keeps from renewing. Their resources get a hold in place of a cleanup (I12).
+"""Protects the resources of holders that are locked out: holders that the cluster itself keeps from renewing (I12).
 
-A holder whose grant or certificate fails looks dead. Three facts show that it may be alive:
-- A call was refused. That marks its lease, its session, or all leases of some holders that were not renewed since.
-- The certificate of its last accepted call has expired. Such a holder cannot even connect.
-- A node has reported that holders could not connect to it, and the lease was not renewed since.
+A holder whose grant or certificate is rejected seems dead, but may still be running. When its lease expires, the
+resource therefore gets a hold instead of being cleaned. Three facts show that a holder may be locked out:
+- A call was refused. The refusal applies to the lease or session that the call named, or to all leases of certain
+  holders that have not been renewed since.
+- The certificate of the holder's last accepted call has expired. Such a holder cannot even connect.
+- A node has reported that holders could not connect to it, and the lease has not been renewed since.
 
-An accepted renewal replaces these facts. They count only at an expiry, so a stranger who knows an id can at worst keep
-a resource. Only an operator removes the hold: a new lease under the same holder name may be another process's.
+An accepted renewal overrides these facts. They matter only when a lease expires, so a stranger who knows an id can at
+worst prevent a deletion. Only an operator removes the hold, because a new lease under the same holder name may belong
+to another process.
 
-A refused `keep_resource` also places a hold at once, because its lease may still be renewed, or end with its session.
-So does a call that repeats a lease or keep that a restore has lost. If the restore has lost the resource, too, the
-hold waits until its maker registers it again.
+Two kinds of refused call place a hold immediately. One is a release with `keep_resource`, because its lease may still
+be renewed, or may end with its session. The other is a call that repeats a lease or keep that a restore has lost. If
+the restore has also lost the resource, the hold is *awaited*: it is placed when the resource is registered again.
 
-A `Lockout` is stored under a lease's id, or under a key with a control character, which no id contains. It is removed
-with its lease, its session, or its holder's last lease. The few marks about many holders stay: one for each cause, and
-one for each prefix of a refused grant. They mean nothing to leases that are newer.
+Each fact is stored as a `Lockout` record, called a *mark*. Its key is either a lease id, or contains a control
+character, which no id does. A mark is removed with its lease, its session, or its holder's last lease. The few marks
+that cover many holders are never removed: there is one for each `LockoutCause`, and one for each holder prefix of a
+refused grant. They have no effect on newer leases.
 """
 
 from collections.abc import Iterator
@@ -41,300 +45,375 @@ from garbagetruck.cluster.machine.operations import Caller, NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, time_of_moment
 
-LATE_MS_MAX = 60_000
-"""A refusal this soon after an expiry still places the hold: it may have been on its way."""
+LATE_REFUSAL_MS_MAX = 60_000
+"""How long after a lease's end a refused call still places a hold, because the call may have been in flight."""
 LATE_LEASES_MAX = 5_000
-"""The latest ended leases in which a late refusal looks for those of its session or holder."""
-HOLDER_AGAIN_MS = 1_000
-"""How often the refusal of a whole holder is recorded again. It has to cover the leases that were renewed since."""
+"""How many of the latest ended leases are searched for those of a refused call's session or holder."""
+MARK_UPDATE_INTERVAL_MS = 1_000
+"""The minimum interval between two updates of the mark on a whole holder, or on a prefix of holder names.
+
+A mark covers only leases that were last renewed before it, so repeated refusals have to update it.
+"""
 TIMERS_MS_MAX = 86_400_000
-"""A timer that ends later than this after the API's certificate is valid again gets no hold for that."""
+"""How long after the API's certificate was last reported invalid an expiring timer can still get a hold for that."""
 AWAITED_HOLDS_MAX = 20_000
-"""Beyond this, the oldest are dropped."""
+"""The most holds that can wait for their resource to be registered again. Beyond this, the oldest are dropped."""
 AUTHORITY_MISSING = 1
-"""Stands for the expiry of a client's certificate whose authority was removed."""
+"""A special value of `expires_unix_ms`, which means that the CA of the client's certificate has been removed."""
 
 
 def session_key(session_id: str) -> str:
+    """Return the key of a session's mark in `State.lockouts`."""
     return f"\n{session_id}"
 
 
 def _holder_key(namespace: str, holder: str) -> str:
+    """Return the key of the mark that covers all leases of one holder."""
     return f"{namespace}\n{holder}"
 
 
 def _prefix_key(namespace: str, prefix: str) -> str:
+    """Return the key of the mark that covers all holders whose names start with `prefix`."""
     return f"{namespace}\n\n{prefix}"
 
 
 def _any_prefix_key(namespace: str) -> str:
-    """Its mark is the latest of the namespace's prefixes, so that most expiries look no further."""
+    """Return the key of the mark that copies the namespace's latest mark on any holder prefix.
+
+    Most expiries read only this one mark, and can skip the lookup of every prefix of their holder's name.
+    """
     return _prefix_key(namespace, "\n")
 
 
 def _cause_key(cause: LockoutCause) -> str:
+    """Return the key of the mark that covers all holders that could not connect for this cause."""
     return _prefix_key("", cause.value)
 
 
 def note_accepted(state: State, key: str, caller: Caller | None) -> None:
-    """Clear a refusal, and record when the caller's certificate expires."""
+    """Record an accepted call: clear any refusal under `key`, and store when the caller's certificate expires."""
     if caller is None or not caller.expires_unix_ms:
         state.lockouts.discard(key)
-    elif (wanted := Lockout(key, caller.expires_unix_ms)) != state.lockouts.rows.get(key):
-        state.lockouts.put(key, wanted)
+        return
+    mark = Lockout(key, caller.expires_unix_ms)
+    if mark != state.lockouts.rows.get(key):
+        state.lockouts.put(key, mark)
 
 
 # -- Refusals ----------------------------------------------------------------------------------------------------------
 
 
 def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
+    """Record a refused call: mark the leases, sessions and holders that it names, and place any holds needed now."""
     why = sentences.holder_refused(refusal.grant)
-    for key, about in _unmarked(state, refusal):
+    for key, subject in _find_unmarked_keys(state, refusal):
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
-        kind = EventType.HOLDER_REFUSED
+        event_type = EventType.HOLDER_REFUSED
         namespace = refusal.namespace
-        if about is None:
-            state.emit(kind, namespace, holder=refusal.holder, detail=why)
-        elif isinstance(about, Lease):
-            state.emit(kind, namespace, about.resource, lease_id=about.id, holder=about.holder, detail=why)
+        if subject is None:
+            state.emit(event_type, namespace, holder=refusal.holder, detail=why)
+        elif isinstance(subject, Lease):
+            state.emit(event_type, namespace, subject.resource, lease_id=subject.id, holder=subject.holder, detail=why)
         else:
-            state.emit(kind, namespace, session_id=about.id, holder=about.holder, detail=why)
-    for prefix in _unmarked_prefixes(state, refusal):
+            state.emit(event_type, namespace, session_id=subject.id, holder=subject.holder, detail=why)
+    for prefix in _find_unmarked_prefixes(state, refusal):
         for key in _prefix_key(refusal.namespace, prefix), _any_prefix_key(refusal.namespace):
             state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
         state.emit(EventType.HOLDER_REFUSED, refusal.namespace, holder=f"{prefix}*", detail=why)
-    if refusal.cause and _cause_is_news(state, refusal.cause):
+    if refusal.cause and _cause_needs_mark(state, refusal.cause):
         key = _cause_key(refusal.cause)
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, "", refusal.cause))
-    for lease, hold_id in _to_hold_now(state, refusal):
-        _hold(state, lease, hold_id, why)
-    for awaited in _unheld_losses(state, refusal):
+    for lease, hold_id in _find_leases_needing_hold(state, refusal):
+        _place_hold_for_lease(state, lease, hold_id, why)
+    for awaited in _find_holds_to_await(state, refusal):
         state.awaited_holds.keep((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
         place_awaited(state, (awaited.namespace, awaited.name))
-    for resource, holder in _unheld_orphans(state, refusal):
-        _place(state, resource, REFUSED_HOLD, why, holder)
+    for resource, holder in _find_orphans_needing_hold(state, refusal):
+        _place_hold(state, resource, REFUSED_HOLD, why, holder)
     return Acknowledged()
 
 
-def is_news(state: State, refusal: NoteRefusal) -> bool:
-    """Whether `note_refusal` would change anything."""
-    if refusal.cause and _cause_is_news(state, refusal.cause):
+def would_change_state(state: State, refusal: NoteRefusal) -> bool:
+    """Return True if applying this refusal with `note_refusal` would change the state."""
+    if refusal.cause and _cause_needs_mark(state, refusal.cause):
         return True
-    if _unmarked_prefixes(state, refusal) or any(_unmarked(state, refusal)) or any(_unheld_orphans(state, refusal)):
+    if _find_unmarked_prefixes(state, refusal) or any(_find_unmarked_keys(state, refusal)):
         return True
-    return any(_unheld_losses(state, refusal)) or any(
-        _unprotected(state, *each) for each in _to_hold_now(state, refusal)
-    )
+    if any(_find_orphans_needing_hold(state, refusal)) or any(_find_holds_to_await(state, refusal)):
+        return True
+    leases_to_hold = _find_leases_needing_hold(state, refusal)
+    return any(_find_unprotected_resource(state, lease, hold_id) for lease, hold_id in leases_to_hold)
 
 
-def _unheld_losses(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
-    """Only one hold waits for a name. That of a keep says more."""
+def _find_holds_to_await(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
+    """Yield the holds that are still needed for the leases or keeps that the refused call repeated after a restore.
+
+    Only one hold can be awaited for each resource name. The hold for a refused keep takes precedence.
+    """
+    if not quarantine.is_recent(state):
+        return
     hold_id = KEEP_REFUSED_HOLD if refusal.keep else REFUSED_HOLD
-    for name in refusal.lost if quarantine.is_recent(state) else ():
-        resource = state.resources.get(key := (refusal.namespace, name))
-        known = state.awaited_holds.get(key)
+    for name in refusal.lost:
+        key = (refusal.namespace, name)
+        resource = state.resources.get(key)
+        awaited = state.awaited_holds.get(key)
         if resource is not None and resource.cleanup is not None:
-            is_needed = _needs(state, resource, hold_id)
+            is_needed = _needs_hold(state, resource, hold_id)
         else:
-            is_needed = known is None or known.hold_id not in (hold_id, KEEP_REFUSED_HOLD)
+            is_needed = awaited is None or awaited.hold_id not in (hold_id, KEEP_REFUSED_HOLD)
         if is_needed:
             yield AwaitedHold(*key, hold_id)
 
 
 def place_awaited(state: State, key: ResourceKey) -> None:
-    """Place the hold that waits for this name, if its resource has a cleanup by now."""
+    """Place the hold that is waiting for this resource name, if the resource exists and has a cleanup."""
     awaited = state.awaited_holds.rows.get(key)
-    if awaited is not None and (resource := state.resources.get(key)) is not None and resource.cleanup is not None:
+    if awaited is None:
+        return
+    resource = state.resources.get(key)
+    if resource is not None and resource.cleanup is not None:
         state.awaited_holds.pop(key)
-        if _needs(state, resource, awaited.hold_id):
-            _place(state, resource, awaited.hold_id, sentences.lost_in_restore(), "")
+        if _needs_hold(state, resource, awaited.hold_id):
+            _place_hold(state, resource, awaited.hold_id, sentences.lost_in_restore(), "")
 
 
-def _cause_is_news(state: State, cause: LockoutCause) -> bool:
-    return bool(state.leases.rows) and not _refused_since(state, _cause_key(cause), state.clock_ms)
+def _cause_needs_mark(state: State, cause: LockoutCause) -> bool:
+    """Return True if there are leases to protect, and this cause has not been marked at the current cluster time."""
+    return bool(state.leases.rows) and not _find_refusal_since(state, _cause_key(cause), state.clock_ms)
 
 
-def _unmarked_prefixes(state: State, refusal: NoteRefusal) -> list[str]:
+def _find_unmarked_prefixes(state: State, refusal: NoteRefusal) -> list[str]:
+    """Return the refusal's holder prefixes that match a holder with leases, and have no recent mark."""
     namespace = refusal.namespace
-    since_ms = state.clock_ms - HOLDER_AGAIN_MS
+    since_ms = state.clock_ms - MARK_UPDATE_INTERVAL_MS
     return [
         prefix
         for prefix in refusal.prefixes
-        if not _refused_since(state, _prefix_key(namespace, prefix), since_ms)
-        and (
-            (namespace, prefix) in state.leases_by_holder
-            or any(each.startswith(prefix) for each in islice(state.holders.after(namespace, prefix), 1))
-        )
+        if not _find_refusal_since(state, _prefix_key(namespace, prefix), since_ms)
+        and _has_holder_with_prefix(state, namespace, prefix)
     ]
 
 
-def _named_resources(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
-    """Each comes with the end of its holder's name: only a grant tells a client how its default name begins."""
-    for name, holder in refusal.resources:
+def _has_holder_with_prefix(state: State, namespace: str, prefix: str) -> bool:
+    """Return True if the name of any holder with leases in the namespace starts with `prefix`."""
+    if (namespace, prefix) in state.leases_by_holder:
+        return True
+    next_holder = islice(state.holders.after(namespace, prefix), 1)
+    return any(each.startswith(prefix) for each in next_holder)
+
+
+def _find_requested_resources(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
+    """Yield (resource, holder suffix) for each existing resource that the refused call tried to acquire again.
+
+    The call has only a suffix of the holder's name, because a client learns the prefix of its default name from its
+    grant.
+    """
+    for name, holder_suffix in refusal.resources:
         if (resource := state.resources.get((refusal.namespace, name))) is not None:
-            yield resource, holder
+            yield resource, holder_suffix
 
 
-def _unheld_orphans(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
-    """The orphans that their last holder tried to take back, each with that holder."""
-    for resource, holder in _named_resources(state, refusal):
-        last = resource.ends.last_holder if resource.ends is not None else holder
-        if not resource.leases and last.endswith(holder) and _needs(state, resource, REFUSED_HOLD):
-            yield resource, last
+def _find_orphans_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
+    """Yield (orphan, last holder) for each orphan that needs a hold because its last holder tried to reacquire it."""
+    for resource, holder_suffix in _find_requested_resources(state, refusal):
+        last_holder = resource.ends.last_holder if resource.ends is not None else holder_suffix
+        is_callers_orphan = not resource.leases and last_holder.endswith(holder_suffix)
+        if is_callers_orphan and _needs_hold(state, resource, REFUSED_HOLD):
+            yield resource, last_holder
 
 
-def _to_hold_now(state: State, refusal: NoteRefusal) -> Iterator[tuple[Lease | EndedLease, str]]:
-    """The leases whose resources need a hold at once, each with the hold's id."""
-    for lease_id in refusal.lease_ids if refusal.keep else ():
+def _find_leases_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tuple[Lease | EndedLease, str]]:
+    """Yield (lease, hold id) for each lease whose resource this refusal must protect immediately.
+
+    These are the leases of a refused keep, and the caller's leases that have already expired.
+    """
+    lease_ids_to_keep = refusal.lease_ids if refusal.keep else ()
+    for lease_id in lease_ids_to_keep:
         lease = state.leases.get(lease_id) or state.ended_leases.get(lease_id)
-        too_late = isinstance(lease, EndedLease) and lease.ended_ms < state.clock_ms - LATE_MS_MAX
+        too_late = isinstance(lease, EndedLease) and lease.ended_ms < state.clock_ms - LATE_REFUSAL_MS_MAX
         if lease is not None and lease.namespace == refusal.namespace and not too_late:
             yield lease, KEEP_REFUSED_HOLD
     for ended in _just_expired(state, refusal):
         yield ended, REFUSED_HOLD
 
 
-def _unmarked(state: State, refusal: NoteRefusal) -> Iterator[tuple[str, Lease | Session | EndedSession | None]]:
-    """The keys that the refusal has to mark, each with its lease or session; None for the holder."""
+def _find_unmarked_keys(
+    state: State, refusal: NoteRefusal
+) -> Iterator[tuple[str, Lease | Session | EndedSession | None]]:
+    """Yield the keys that this refusal still has to mark, each with the lease or session that the key belongs to.
+
+    The key of a whole holder is yielded with None.
+    """
     leases = [state.leases[each] for each in refusal.lease_ids if each in state.leases]
-    for resource, holder in _named_resources(state, refusal):
-        leases += [each for each in map(state.leases.rows.__getitem__, resource.leases) if each.holder.endswith(holder)]
+    for resource, holder_suffix in _find_requested_resources(state, refusal):
+        resource_leases = (state.leases.rows[lease_id] for lease_id in resource.leases)
+        leases += [each for each in resource_leases if each.holder.endswith(holder_suffix)]
     named: dict[str, Lease | Session | EndedSession | None] = {each.id: each for each in leases if not each.session_id}
-    for session_id in (*refusal.session_ids, *(each.session_id for each in leases)):
+    session_ids = [*refusal.session_ids, *(each.session_id for each in leases)]
+    for session_id in session_ids:
         named[session_key(session_id)] = state.sessions.get(session_id) or state.draining.get(session_id)
-    for key, about in named.items():
-        if about is not None and about.namespace == refusal.namespace and not _refused_since(state, key, 0):
-            yield key, about
+    for key, subject in named.items():
+        if subject is not None and subject.namespace == refusal.namespace and not _find_refusal_since(state, key, 0):
+            yield key, subject
     key = _holder_key(refusal.namespace, refusal.holder)
     has_leases = (refusal.namespace, refusal.holder) in state.leases_by_holder
-    if has_leases and not _refused_since(state, key, state.clock_ms - HOLDER_AGAIN_MS):
+    if has_leases and not _find_refusal_since(state, key, state.clock_ms - MARK_UPDATE_INTERVAL_MS):
         yield key, None
 
 
 def _just_expired(state: State, refusal: NoteRefusal) -> Iterator[EndedLease]:
-    """A caller that knows an id, or has proved its holder's name, may come at any time: the grace is there for it."""
-    ended = state.ended_leases.rows
-    lately_ms = state.clock_ms - LATE_MS_MAX
-    oldest_ms = 0 if state.features.wide_lockouts else lately_ms
-    found = [ended[each] for each in refusal.lease_ids if each in ended]
-    named = {*refusal.session_ids, *(each.session_id for each in found)}
-    over = (state.draining.get(each) or state.ended_sessions.get(each) for each in named)
-    sessions = {each.id for each in over if each is not None and each.ended_ms >= oldest_ms}
-    if sessions or refusal.holder or refusal.prefixes:
-        found += [
-            each
-            for each in islice(reversed(ended.values()), LATE_LEASES_MAX)
-            if each.session_id in sessions
-            or (
-                (refusal.proven or each.ended_ms >= lately_ms)
-                and (each.holder == refusal.holder or each.holder.startswith(refusal.prefixes))
-            )
-        ]
+    """Yield the expired leases that belong to the refused caller, by lease id, session id or holder name.
+
+    A lease must have expired within `LATE_REFUSAL_MS_MAX`. With `Features.wide_lockouts`, that limit does not apply to
+    a caller that knows an id or has proved its holder name, because the grace exists to let such a holder return.
+    """
+    ended_leases = state.ended_leases.rows
+    recent_ms = state.clock_ms - LATE_REFUSAL_MS_MAX
+    oldest_ms = 0 if state.features.wide_lockouts else recent_ms
+    found = [ended_leases[each] for each in refusal.lease_ids if each in ended_leases]
+    named_session_ids = {*refusal.session_ids, *(each.session_id for each in found)}
+    ended_sessions = (state.draining.get(each) or state.ended_sessions.get(each) for each in named_session_ids)
+    session_ids = {each.id for each in ended_sessions if each is not None and each.ended_ms >= oldest_ms}
+    if session_ids or refusal.holder or refusal.prefixes:
+        for lease in islice(reversed(ended_leases.values()), LATE_LEASES_MAX):
+            if lease.session_id in session_ids:
+                found.append(lease)
+            elif refusal.proven or lease.ended_ms >= recent_ms:
+                is_refused_holder = lease.holder == refusal.holder or lease.holder.startswith(refusal.prefixes)
+                if is_refused_holder:
+                    found.append(lease)
     for each in found:
         if each.namespace == refusal.namespace and each.reason in EXPIRY and each.ended_ms >= oldest_ms:
             yield each
 
 
-def _refused_since(state: State, key: str, since_ms: int) -> Lockout | None:
-    known = state.lockouts.get(key)
-    return known if known is not None and known.refused_ms is not None and known.refused_ms >= since_ms else None
+def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None:
+    """Return the mark under `key` if it records a refusal at or after `since_ms`, and otherwise None."""
+    mark = state.lockouts.get(key)
+    if mark is None or mark.refused_ms is None:
+        return None
+    return mark if mark.refused_ms >= since_ms else None
 
 
 # -- Ends of leases and sessions ---------------------------------------------------------------------------------------
 
 
 def forget_lease(state: State, lease: Lease) -> None:
-    """Remove the marks that end with this dropped lease."""
+    """Remove the mark of a lease that has just been dropped, and its holder's mark if that was the last lease."""
     state.lockouts.discard(lease.id)
     if (lease.namespace, lease.holder) not in state.leases_by_holder:
         state.lockouts.discard(_holder_key(lease.namespace, lease.holder))
 
 
 def note_session_end(state: State, session: Session, heard_ms: int) -> None:
-    """Pass a refusal of the holder on to the session, whose last renewal is not remembered after its end."""
+    """Copy to an ending session any mark on its holder that is no older than its last renewal, `heard_ms`.
+
+    The comparison cannot wait until the session's leases expire, because an ended session does not record its last
+    renewal.
+    """
     key = session_key(session.id)
-    if known := _mark_of_many(state, session, key, heard_ms):
-        state.lockouts.put(key, Lockout(key, 0, known.refused_ms, known.grant, known.cause))
+    if mark := _find_shared_mark(state, session, key, heard_ms):
+        state.lockouts.put(key, Lockout(key, 0, mark.refused_ms, mark.grant, mark.cause))
 
 
 def is_refused(state: State, session: Session) -> bool:
-    """Whether a refusal since its last renewal is on record, so that its expiry would place holds."""
+    """Return True if a refusal is recorded since the session's last renewal, so that its expiry would place holds."""
     key = session_key(session.id)
-    return bool(_refused_since(state, key, 0) or _mark_of_many(state, session, key, state.heard_ms(session)))
+    return bool(_find_refusal_since(state, key, 0) or _find_shared_mark(state, session, key, state.heard_ms(session)))
 
 
-def _mark_of_many(state: State, about: Lease | Session, key: str, since_ms: int) -> Lockout | None:
-    """A mark since `since_ms` on its holder, on a prefix of that, or on all who connect as it did."""
-    namespace = about.namespace
-    holder = about.holder
-    own = state.lockouts.get(key)
+def _find_shared_mark(state: State, subject: Lease | Session, key: str, since_ms: int) -> Lockout | None:
+    """Return a mark from `since_ms` or later that covers this lease or session together with others, or None.
+
+    Such a mark is on the holder, on a prefix of the holder's name, or on all holders that connect in the same way.
+    """
+    namespace = subject.namespace
+    holder = subject.holder
+    own_mark = state.lockouts.get(key)
     keys = [_holder_key(namespace, holder)]
-    if _refused_since(state, _any_prefix_key(namespace), since_ms):
+    if _find_refusal_since(state, _any_prefix_key(namespace), since_ms):
         keys += [_prefix_key(namespace, holder[:end]) for end in range(len(holder) + 1)]
-    if own is not None and own.expires_unix_ms:
+    used_certificate = own_mark is not None and own_mark.expires_unix_ms
+    if used_certificate:
         keys.append(_cause_key(LockoutCause.AUTHORITY_REMOVED))
-    known = next(filter(None, (_refused_since(state, each, since_ms) for each in keys)), None)
-    if isinstance(about, Lease) and brakes.is_timer(state, about):
+    marks = (_find_refusal_since(state, each, since_ms) for each in keys)
+    mark = next(filter(None, marks), None)
+    if isinstance(subject, Lease) and brakes.is_timer(state, subject):
         since_ms = max(since_ms, state.clock_ms - TIMERS_MS_MAX)
-    return known or _refused_since(state, _cause_key(LockoutCause.API_CERTIFICATE), since_ms)
+    return mark or _find_refusal_since(state, _cause_key(LockoutCause.API_CERTIFICATE), since_ms)
 
 
 def hold_if_locked_out(state: State, lease: Lease) -> None:
-    """Call it just before the lease expires."""
+    """Place a hold on the lease's resource if its holder may be locked out. Call this just before the lease expires."""
     if lease.session_id:
         key = session_key(lease.session_id)
         since_ms = state.draining[lease.session_id].ended_ms
     else:
         key = lease.id
         since_ms = lease.deadline_ms - lease.ttl_ms
-    known = _mark_of_many(state, lease, key, since_ms) or state.lockouts.get(key)
-    if known is None:
+    mark = _find_shared_mark(state, lease, key, since_ms) or state.lockouts.get(key)
+    if mark is None:
         return
-    if known.cause is LockoutCause.API_CERTIFICATE:
-        _hold(state, lease, REFUSED_HOLD, sentences.api_certificate_invalid())
-    elif known.cause or (known.expires_unix_ms == AUTHORITY_MISSING and state.features.wide_lockouts):
-        _hold(state, lease, REFUSED_HOLD, sentences.authority_removed())
-    elif known.refused_ms is not None:
-        _hold(state, lease, REFUSED_HOLD, sentences.holder_refused(known.grant))
-    elif not 0 < time_of_moment(state, state.clock_ms) < known.expires_unix_ms - OFF_MS_MAX:  # or it is unknown
-        _hold(state, lease, REFUSED_HOLD, sentences.certificate_expired())
+    if mark.cause is LockoutCause.API_CERTIFICATE:
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.api_certificate_invalid())
+    elif mark.cause or (mark.expires_unix_ms == AUTHORITY_MISSING and state.features.wide_lockouts):
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.authority_removed())
+    elif mark.refused_ms is not None:
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.holder_refused(mark.grant))
+    elif _may_certificate_have_expired(state, mark):
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.certificate_expired())
+
+
+def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
+    """Return True unless the time of day is known, and is safely before the expiry of the marked certificate."""
+    now_unix_ms = time_of_moment(state, state.clock_ms)
+    is_certainly_valid = 0 < now_unix_ms < mark.expires_unix_ms - OFF_MS_MAX
+    return not is_certainly_valid
 
 
 def hold_for_displaced(state: State, resource: Resource) -> None:
-    """Protect the thing of a holder that returns after a restore, and finds that this resource has its target."""
-    if _needs(state, resource, REFUSED_HOLD):
-        _place(state, resource, REFUSED_HOLD, sentences.holder_displaced(), "")
+    """Place a hold on a resource that owns a target which another holder still needs.
+
+    A restore has lost that holder's lease or keep, and the holder has returned to find the target taken.
+    """
+    if _needs_hold(state, resource, REFUSED_HOLD):
+        _place_hold(state, resource, REFUSED_HOLD, sentences.holder_displaced(), "")
 
 
-def _hold(state: State, lease: Lease | EndedLease, hold_id: str, why: sentences.Sentence) -> None:
-    if (resource := _unprotected(state, lease, hold_id)) is not None:
-        _place(state, resource, hold_id, why, lease.holder, lease_id=lease.id)
+def _place_hold_for_lease(state: State, lease: Lease | EndedLease, hold_id: str, why: sentences.Sentence) -> None:
+    """Place a hold on the lease's resource, if the resource still needs that hold."""
+    if (resource := _find_unprotected_resource(state, lease, hold_id)) is not None:
+        _place_hold(state, resource, hold_id, why, lease.holder, lease_id=lease.id)
 
 
-def _place(
+def _place_hold(
     state: State, resource: Resource, hold_id: str, why: sentences.Sentence, holder: str, *, lease_id: str = ""
 ) -> None:
+    """Add a hold to the resource, and record an event for it."""
     transitions.change_holds(state, resource, (*resource.holds, Hold(hold_id, why, holder, state.clock_ms)))
     detail = sentences.hold_placed(hold_id, why)
     state.chronicle(EventType.HOLD_PLACED, resource, detail, lease_id=lease_id, holder=holder)
 
 
-def _unprotected(state: State, lease: Lease | EndedLease, hold_id: str) -> Resource | None:
-    """The lease's resource, if it needs that hold."""
+def _find_unprotected_resource(state: State, lease: Lease | EndedLease, hold_id: str) -> Resource | None:
+    """Return the lease's resource if it is still in the lease's generation and needs this hold, and otherwise None."""
     resource = state.resources.get((lease.namespace, lease.resource))
     if resource is None or resource.generation > lease.token:
         return None
-    return resource if _needs(state, resource, hold_id) else None
+    return resource if _needs_hold(state, resource, hold_id) else None
 
 
-def _needs(state: State, resource: Resource, hold_id: str) -> bool:
-    return not resource.claim and state.will_be_cleaned(resource) and all(each.id != hold_id for each in resource.holds)
+def _needs_hold(state: State, resource: Resource, hold_id: str) -> bool:
+    """Return True if the resource is going to be cleaned, is not claimed yet, and does not have this hold already."""
+    if resource.claim or not state.will_be_cleaned(resource):
+        return False
+    return all(each.id != hold_id for each in resource.holds)
 
 
 def note_kept(state: State, resource: Resource, holder: str) -> Resource:
-    """Remove the hold that stood in for a keep, now that one has succeeded."""
-    left = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
-    if left == resource.holds:
+    """Remove the hold that a refused keep placed, because a later keep has succeeded. Return the updated resource."""
+    other_holds = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
+    if other_holds == resource.holds:
         return resource
     state.chronicle(EventType.HOLD_REMOVED, resource, sentences.kept_after_refusal(), holder=holder)
-    return transitions.change_holds(state, resource, left)
+    return transitions.change_holds(state, resource, other_holds)

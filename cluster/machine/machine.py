@@ -1,11 +1,11 @@
-"""The lease state machine: batches in, outcomes out.
+"""The replicated lease state machine, which applies batches of operations and returns their outcomes.
 
 Invariants:
-- `apply` is total and deterministic: any bytes give an answer, and it reads only the batch and the state.
-- The clock moves only by a batch's stamp, and never back.
-- An exception from `apply` is a bug or an entry of a newer format. The node must stop.
+- `apply` is total and deterministic: it returns a result for any bytes, and reads only the batch and the state.
+- The clock advances only to a batch's timestamp, and never moves backwards.
+- An exception from `apply` means a bug, or an entry in a newer format. The node must then stop.
 
-It knows nothing of Raft, networks, disks or wall clocks.
+The machine does not depend on Raft, networks, disks or wall clocks.
 """
 
 from collections.abc import Callable, Sequence
@@ -69,17 +69,17 @@ class Applied(msgspec.Struct, frozen=True):
     refused: Refused | None = None
     endings: tuple[Ending, ...] = ()
     sweep_behind: bool = False
-    """The sweep used up its budget, so the next batch will take long to apply, however small it is."""
+    """True if the expiry sweep used up its budget, so the next batch will be slow to apply, however small it is."""
 
 
 SKIPPED_MAX = 64
-"""Skipped entries that the state lists. Older ones show only in the digest."""
+"""How many skipped log entries `State.skipped` lists. The oldest are dropped first."""
 
 
 class Machine(Queries):
-    """One replica's state. Not thread-safe: apply and read on the same loop.
+    """The state machine of one replica. It is not thread-safe: apply entries and run queries on the same event loop.
 
-    `level` is the highest feature level that this node reads, see `features`.
+    `level` is the highest feature level that this node can read: see `features`.
     """
 
     def __init__(self, state: State | None = None, *, level: int = features.LEVEL_NEWEST) -> None:
@@ -95,47 +95,68 @@ class Machine(Queries):
         state.ready.sort(lambda key: state.resources[key].due_ms)
 
     def capture(self, applied_index: int) -> Capture:
-        """A snapshot of this moment, to be taken in parts between further entries. One at a time."""
+        """Begin a snapshot of the current state, which is read in parts while further entries are applied.
+
+        Only one capture may be in progress at a time.
+        """
         return Capture(self._state, applied_index, self._state.epoch)
 
     @property
     def level_to_adopt(self) -> int | None:
-        """The level that a leader begins with `AdoptLevel` now: the highest that all read, unless it is in use."""
+        """The feature level that the leader should switch to with `AdoptLevel`, or None if there is no newer one.
+
+        This is the highest level that all members can read.
+        """
         if self.level_used >= self.level:
             return None
         level = min(self.feature_level, self.level)
         return level if level > self.level_used and features.at(level).adoption else None
 
     def loggable(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
-        """A plain retry or discard in the form that every member reads."""
+        """Return an operator's verdict in a form that every member can read.
+
+        Before `Features.all_verdicts`, a plain retry or discard must be written to the log in its short form.
+        """
         return verdict if self.features.all_verdicts else forms.shortened(verdict)
 
     def lookalike(self, namespace: str, name: str, token: int = 0) -> str:
-        """Another resource's name that is easily confused with `name`, or "".
+        """Return the name of another resource that is easily confused with `name`, or "" if there is none.
 
-        If `name` exists, only the `token` that created it gets an answer.
+        If the resource `name` exists, the result is "" unless `token` is that of the lease which created the resource.
         """
         other = self._state.resources.lookalike(namespace, name)
         own = self._state.resources.get((namespace, name)) if other else None
         return other if own is None or own.generation == token else ""
 
     def takes_back(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
-        """Whether an acquire names a generation, and is either a comeback or too late for one."""
+        """Return True if an acquire tries to get this generation of a resource back after its lease expired.
+
+        Such an acquire is either a valid comeback, or too late because the generation is gone or its cleanup has begun.
+        """
         state = self._state
         key = (namespace, name)
         holder = state.sessions[session_id].holder if session_id in state.sessions else holder
-        is_back = bool(comebacks.expired_lease(state, key, generation, holder))
-        return is_back or comebacks.is_too_late(state, key, generation)
+        is_comeback = bool(comebacks.expired_lease(state, key, generation, holder))
+        return is_comeback or comebacks.is_too_late(state, key, generation)
 
     def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
-        """Whether a ticket lets a lease on this resource past the limits now. None asks for a session instead."""
+        """Return True if this ticket currently exempts a new lease on `resource` from alarms, quotas and rate limits.
+
+        If `resource` is None, check for a new session instead of a new lease.
+        """
         return comebacks.admits(self._state, namespace, ticket_id, resource, session_id)
 
     def awaits_session(self, namespace: str, holder: str) -> bool:
+        """Return True if the holder needs a new session to reacquire the resources that it lost when a session
+        expired.
+        """
         return comebacks.awaits_session(self._state, namespace, holder)
 
     def apply(self, payload: bytes) -> Applied:
-        """Apply one entry. Raises `codec.FormatTooNew` for one of a higher level; anything else raised is a bug."""
+        """Apply one log entry, and return its result.
+
+        Raise `codec.FormatTooNew` if the entry needs a higher feature level. Any other exception is a bug.
+        """
         try:
             batch = codec.decode_batch(payload, self.level)
         except codec.Unreadable as error:
@@ -144,38 +165,48 @@ class Machine(Queries):
         if not self._may_enter(batch):
             stale = Refused(Reason.STALE_EPOCH, f"batch of epoch {batch.epoch}, the log is in epoch {state.epoch}")
             return Applied(batch.proposer, batch.sequence, batch.epoch, (), stale)
-        state.epoch = batch.epoch  # before the sweep, which notes whether a lapsed claim's leader is gone
+        # The epoch is set before the sweep, which records whether an expired claim belongs to an earlier leader.
+        state.epoch = batch.epoch
         moved = batch.at_ms > state.clock_ms
         state.clock_ms = max(state.clock_ms, batch.at_ms)
-        note_time_of_day(state, batch.unix_ms, moved=moved)  # first, because it dates everything in this batch
+        # The time of day is recorded before any other change, because it dates all events of this batch.
+        note_time_of_day(state, batch.unix_ms, moved=moved)
         requests.evict(state)
-        behind = sweep.sweep(state)
-        # A batch of a format that was used before has nothing in it that a member could not read.
+        is_sweep_behind = sweep.sweep(state)
+        # Every member can read a feature level that is already in use, so such a batch needs no level check.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         state.digest.keep_up()
         endings = tuple(state.endings)
         state.endings = []
-        return Applied(batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings, sweep_behind=behind)
+        return Applied(
+            batch.proposer, batch.sequence, batch.epoch, outcomes, endings=endings, sweep_behind=is_sweep_behind
+        )
 
     @override
     def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:
+        """Return a refusal if the cluster, or this node, cannot read one of these operations yet. Otherwise return
+        None.
+        """
         if self._state.level_used == features.LEVEL_NEWEST:
             return None
         needed = features.format_of(operations)
         refusal = None if needed <= self._state.level_used else super().not_enabled(operations)
         if refusal is not None or needed <= self.level:
             return refusal
-        return Refused(  # it removes this node, which would write an entry that it cannot read
+        # The cluster's check ignores a member that is being removed. Here that member is this node, which must not
+        # write an entry that it cannot read.
+        return Refused(
             Reason.FEATURE_NOT_ENABLED,
             f"the leader reads only feature level {self.level}: let another one lead first",
             metadata=(("level", str(self.level)), ("needed", str(needed)), ("members", "")),
         )
 
     def skip(self, index: int, checksum: int) -> Applied:
-        """Skip the entry at `index` with this CRC32, by order of an operator (see docs/operations/node-failures.md).
+        """Skip the log entry at `index`, whose CRC32 is `checksum`, because an operator has ordered it.
 
-        Nothing of it is applied, not even its stamp. The state records the skip.
+        No part of the entry is applied, not even its timestamp. The state records the skip. See
+        docs/operations/node-failures.md.
         """
         state = self._state
         state.use_level(features.Features.skipped_entries.level)
@@ -185,17 +216,18 @@ class Machine(Queries):
         return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, detail))
 
     def _may_enter(self, batch: Batch) -> bool:
-        """A batch counts in its own epoch only; a later epoch begins with its leader's entry."""
+        """Return True if the batch belongs to the current epoch, or starts a later epoch with `EnterEpoch`."""
         if batch.epoch == self._state.epoch:
             return True
-        opens = bool(batch.operations) and isinstance(batch.operations[0], EnterEpoch)
-        return batch.epoch > self._state.epoch and opens
+        starts_epoch = bool(batch.operations) and isinstance(batch.operations[0], EnterEpoch)
+        return batch.epoch > self._state.epoch and starts_epoch
 
 
 # -- One operation -----------------------------------------------------------------------------------------------------
 
 
 def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
+    """Apply an operation if all members can read it, and on success raise the feature level in use to its level."""
     outcome = features.not_enabled(state.members.values(), state.level_used, operation) or _apply(state, operation)
     if not isinstance(outcome, Refused):
         migrations.migrate(state, features.level_of(operation))
@@ -203,9 +235,10 @@ def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
 
 
 def _apply(state: State, operation: Any) -> Outcome:
+    """Apply one operation. A client's operation is first validated, and is deduplicated by its request id."""
     kind = type(operation)
     effect = EFFECTS[kind]
-    if kind not in _OF_CLIENTS:
+    if kind not in _CLIENT_OPERATION_TYPES:
         return effect(state, operation)
     if refusal := validation.check_operation(operation, state.bounds) or requests.too_old(state, operation):
         return refusal
@@ -216,13 +249,16 @@ def _apply(state: State, operation: Any) -> Outcome:
     return effect(state, operation)
 
 
-def _claim(state: State, operation: operations.ClaimCleanup) -> Outcome:
+def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
+    """Apply a `ClaimCleanup`, or refuse it if its namespace does not exist."""
     if operation.namespace not in state.namespaces.rows:
         return namespaces.unknown(operation.namespace)
     return cleanups.claim(state, operation, sweep_behind=sweep.blocks_all(state))
 
 
 def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
+    """Wrap `effect` so that it also receives the operation's resource. The wrapper refuses an unknown resource."""
+
     def apply(state: State, operation: Any) -> Outcome:
         key = (operation.namespace, operation.resource)
         resource = state.resources.get(key)
@@ -245,15 +281,15 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.PlaceHold: _with_resource(resources.place_hold),
     operations.RemoveHold: _with_resource(resources.remove_hold),
     operations.ForgetResource: _with_resource(cleanups.forget),
-    operations.ClaimCleanup: _claim,
+    operations.ClaimCleanup: _claim_cleanup,
     operations.ReportCleanup: cleanups.report,
     operations.PostponeCleanup: _with_resource(cleanups.postpone),
     operations.KeepCleanup: _with_resource(cleanups.keep),
     operations.SettleCleanup: _with_resource(cleanups.settle),
     operations.NoteAbsentHost: absent_hosts.note,
     operations.DiscardAbsent: _with_resource(absent_hosts.discard),
-    operations.PauseCleanups: namespaces.pause,
-    operations.ResumeCleanups: namespaces.resume,
+    operations.PauseCleanups: namespaces.pause_cleanups,
+    operations.ResumeCleanups: namespaces.resume_cleanups,
     operations.SetNamespace: namespaces.set_namespace,
     operations.DeleteNamespace: namespaces.delete_namespace,
     operations.SetLimits: namespaces.set_limits,
@@ -265,18 +301,21 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.SetFleetBrake: brakes.set_fleet_brake,
     operations.BoundStories: sweep.bound_stories,
     operations.EnterEpoch: membership.enter_epoch,
-    operations.CreateCluster: membership.create,
+    operations.CreateCluster: membership.create_cluster,
     operations.NameIncarnation: membership.name_incarnation,
-    operations.RegisterMember: membership.register,
-    operations.AddMember: membership.add,
-    operations.RemoveMember: membership.remove,
-    operations.SettleMember: membership.settle,
+    operations.RegisterMember: membership.register_member,
+    operations.AddMember: membership.add_member,
+    operations.RemoveMember: membership.remove_member,
+    operations.SettleMember: membership.settle_member,
     operations.SetBounds: membership.set_bounds,
     operations.NoteDigest: membership.note_digest,
     operations.ReportDigest: membership.report_digest,
     operations.KeepChronicles: lambda *_: Acknowledged(),
     operations.AdoptLevel: lambda *_: Acknowledged(),
 }
-"""What each operation does. The last two only raise the level that is used."""
-_OF_CLIENTS = frozenset(get_args(ClientOperation))
+"""The function that applies each type of operation.
+
+`KeepChronicles` and `AdoptLevel` do nothing themselves: their only purpose is to raise the feature level in use.
+"""
+_CLIENT_OPERATION_TYPES = frozenset(get_args(ClientOperation))
 assert frozenset(EFFECTS) == frozenset(get_args(Operation)), "every operation has an effect"

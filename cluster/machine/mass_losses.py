@@ -1,13 +1,18 @@
-"""Counts the holders of a brake's scope, to find out whether so many are missing that it must engage.
+"""Detects a mass loss: so many holders missing at the same time that a brake must engage.
+
+A brake's *scope* is either one namespace, or the whole fleet. A holder is *lost* if one of its leases has recently
+expired, and *unheard* if it has stopped renewing but has lost no lease yet. Both count as *missing*. The brake compares
+the missing holders with the *known* holders, which are all holders of the scope.
 
 Invariants:
-- It counts holders, not leases, and only expiries. One crashed service with ten thousand leases is no mass loss; a
-  network cut is.
-- A holder counts by its leases that were renewed or promised: see `kinds`. Any other expiry is no missed heartbeat.
-- Once a holder has lost a lease, those that are `overdue` or miss their heartbeats count as missing, too. Those that
-  went silent at another time do not count at all.
-- Holders without leases count on both sides: see `idle_holders`.
-- Replacements and growth never hide a mass loss.
+- Holders are counted, not leases, and only an expiry counts as a loss. One crashed service with ten thousand leases is
+  not a mass loss, but a network cut is.
+- Only leases that were renewed, or that their holder promised to renew, make a holder count: see `kinds`. The expiry of
+  any other lease is not a missed heartbeat.
+- Once one holder has lost a lease, the holders that are `overdue` or miss their heartbeats also count as missing.
+  Holders that went silent at a different time are not counted at all.
+- Holders without leases count too, as missing or as present: see `idle_holders`.
+- New holders never hide a mass loss, whether they replace missing holders or the fleet has grown.
 - Nothing here changes the replicated state.
 """
 
@@ -24,29 +29,34 @@ from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Session, S
 from garbagetruck.cluster.machine.state import State
 
 SESSIONS_SAMPLED_MAX = 256
+"""The most sessions that one check for missed heartbeats reads."""
 SILENT_SHARE = 3
-"""A session is silent with less than a third of its TTL left: a client that renews thrice a TTL has missed twice."""
+"""A session misses its heartbeats if less than 1 / `SILENT_SHARE` of its TTL is left.
+
+Clients renew three times per TTL, so by then a client has missed two heartbeats.
+"""
 
 ByNamespace = Mapping[str, Collection[str]]
-"""Some holders of each namespace that a brake counts."""
+"""Holder names by namespace, with one entry for each namespace that a brake counts."""
 
 
 class MassLoss(NamedTuple):
-    """The holders that are missing at once."""
+    """The holders of a brake's scope that are missing at the same time, and the total number of holders."""
 
     lost: list[HolderKey]
-    """They have lost a lease by expiry within the window."""
+    """The holders that have lost a lease by expiry within the brake's window."""
     unheard: list[HolderKey]
-    """They have stopped renewing, and lost nothing yet."""
+    """The holders that have stopped renewing, but have not lost a lease yet."""
     estimated: int
-    """How many more have stopped renewing, by the sample of the fleet's brake."""
+    """How many more holders have stopped renewing, estimated from a sample. Only the fleet's brake estimates."""
     known: int
     """How many holders there are, including the missing ones."""
     idle_exits: Sequence[HolderKey] = ()
-    """Those of `unheard` that have exited without a lease."""
+    """The holders in `unheard` that exited while they had no lease."""
 
     @property
     def missing(self) -> int:
+        """The number of missing holders, including the estimated ones."""
         return len(self.lost) + len(self.unheard) + self.estimated
 
     @property
@@ -56,27 +66,33 @@ class MassLoss(NamedTuple):
 
 
 class _Evidence(NamedTuple):
-    """What is known of a scope without reading each holder. The first three fields are those of `MassLoss`."""
+    """The facts about a scope's missing holders that can be collected without reading every holder.
+
+    `lost`, `unheard` and `estimated` have the same meaning as in `MassLoss`.
+    """
 
     lost: ByNamespace
     unheard: ByNamespace
     estimated: int
     with_leases: int
+    """How many renewing holders of the scope have leases."""
     spans: list[Span]
+    """The time ranges in which the lost holders went silent."""
     idle_exits: list[HolderKey]
 
     @property
     def verdicts(self) -> list[CutVerdict]:
+        """The recorded decisions on whether the silence of the lost holders was part of a network cut."""
         return [each.verdict for each in self.spans if each.verdict]
 
 
 def find(state: State, scope: str) -> MassLoss | None:
-    """The mass loss for which the brake must engage, if there is one."""
-    evidence = _gather(state, scope)
+    """Return the mass loss for which this scope's brake must engage, or None if too few holders are missing."""
+    evidence = _gather_evidence(state, scope)
     if evidence is None or not _may_be_mass_loss(state, scope, evidence):
         return None
-    loss = _count_busy(state, evidence)
-    loss = _add_idle(state, scope, evidence, loss)
+    loss = _count_busy_holders(state, evidence)
+    loss = _add_idle_holders(state, scope, evidence, loss)
     if loss.known > loss.missing:
         loss = loss._replace(known=max(loss.missing, without_growth(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.settings(state, scope)
@@ -88,8 +104,8 @@ def find(state: State, scope: str) -> MassLoss | None:
     return loss
 
 
-def _gather(state: State, scope: str) -> _Evidence | None:
-    """Collect the evidence. None if no holder has lost a lease lately."""
+def _gather_evidence(state: State, scope: str) -> _Evidence | None:
+    """Collect the facts about a scope's missing holders. Return None if no holder has recently lost a lease."""
     names = [each.name for each in brake_scopes.counted_namespaces(state, scope)]
     lost = {name: state.expired_holders.get(name, {}) for name in names}
     if not any(lost.values()):
@@ -109,43 +125,51 @@ def _gather(state: State, scope: str) -> _Evidence | None:
 
 
 def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
-    """Compare the most holders that can be missing with the fewest that can be known, to spare the exact count."""
+    """Return False if cheap bounds rule out a mass loss, so that the exact count can be skipped.
+
+    This compares an upper bound on the missing holders with a lower bound on the known holders.
+    """
     settings = brake_scopes.settings(state, scope)
-    lost = _total(evidence.lost)
-    missing_max = lost + _total(evidence.unheard) + evidence.estimated
-    missing_max += len(evidence.idle_exits) + sum(1 for _ in idle_holders.silent_losses(state))
+    lost = _count_holders(evidence.lost)
+    idle_missing_max = len(evidence.idle_exits) + sum(1 for _ in idle_holders.silent_losses(state))
+    missing_max = lost + _count_holders(evidence.unheard) + evidence.estimated + idle_missing_max
     counted_twice_max = sum(_lost_with_leases_max(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
     known_min = without_growth(known_min, scope, evidence.verdicts)
 
-    def is_enough_with(newcomers: int) -> bool:
+    def may_engage_with(newcomers: int) -> bool:
         return too_many(settings, missing_max, without_replacements(known_min, missing_max, newcomers))
 
-    return is_enough_with(len(state.arrivals)) and is_enough_with(departures.newcomers(state, list(evidence.lost)))
+    # The number of all arrivals is a cheap upper bound on the newcomers, so it is tried first.
+    if not may_engage_with(len(state.arrivals)):
+        return False
+    return may_engage_with(departures.newcomers(state, list(evidence.lost)))
 
 
-def _count_busy(state: State, evidence: _Evidence) -> MassLoss:
-    """Count exactly the holders that have leases, or have just lost one."""
+def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
+    """Return the exact missing and known holders among the busy ones: those that have leases, or just lost one."""
     names = list(evidence.lost)
-    apart = departures.silent_apart(state, evidence.lost)
+    unrelated_silent = departures.silent_apart(state, evidence.lost)
     lost = [(name, holder) for name in names for holder in evidence.lost[name]]
-    unheard = [
-        (name, holder)
-        for name in names
-        for holder in sorted(evidence.unheard[name])
-        if holder not in evidence.lost[name] and (name, holder) not in apart
-    ]
+    unheard: list[HolderKey] = []
+    for name in names:
+        not_lost = [(name, holder) for holder in sorted(evidence.unheard[name]) if holder not in evidence.lost[name]]
+        unheard += [key for key in not_lost if key not in unrelated_silent]
     missing = len(lost) + len(unheard) + evidence.estimated
 
-    apart_with_leases = sum(holder in state.renewed_leases[name] for name, holder in apart)
+    unrelated_with_leases = sum(holder in state.renewed_leases[name] for name, holder in unrelated_silent)
     counted_twice = sum(_count_lost_with_leases(state, name) for name in names)
-    known = len(lost) + max(0, evidence.with_leases - apart_with_leases - counted_twice)
+    known = len(lost) + max(0, evidence.with_leases - unrelated_with_leases - counted_twice)
     known = without_replacements(known, missing, departures.newcomers(state, names))
     return MassLoss(lost, unheard, evidence.estimated, known)
 
 
-def _add_idle(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
-    """Add the idle holders. Those that are present speak against a cut, but show nothing about holders that exited."""
+def _add_idle_holders(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
+    """Return the counts in `busy` with the idle holders added, which are those that have a session but no lease.
+
+    Idle holders that still renew are evidence against a network cut, so they raise the total. They are left out if
+    exits alone are enough for the brake, because they prove nothing about holders that exited.
+    """
     idle = idle_holders.count(state, evidence.lost, (each.from_ms for each in evidence.spans))
     idle_exits = sorted(set(evidence.idle_exits).difference(idle.silent))
     known = busy.known + len(idle.silent) + len(idle_exits)
@@ -155,14 +179,17 @@ def _add_idle(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> 
 
 
 def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
-    """Whether exits alone engage the brake. The fleet's estimate belongs to them, unless a holder is silent."""
+    """Return True if the holders that have exited are enough by themselves to engage the brake.
+
+    The fleet's estimate of further missing holders counts as exits, but only if every named missing holder has exited.
+    """
     exited = sum(departures.has_exited(state, key) for key in busy.holders)
     if exited == len(busy.holders):
         exited += busy.estimated
     return too_many(brake_scopes.settings(state, scope), exited, busy.known)
 
 
-def _total(holders: ByNamespace) -> int:
+def _count_holders(holders: ByNamespace) -> int:
     return sum(map(len, holders.values()))
 
 
@@ -170,12 +197,15 @@ def _total(holders: ByNamespace) -> int:
 
 
 def without_replacements(known: int, missing: int, newcomers: int) -> int:
-    """Leave newcomers out of the total, at most one for each missing holder."""
+    """Return the number of known holders minus the likely replacements: at most one newcomer per missing holder."""
     return known - min(missing, newcomers)
 
 
 def without_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
-    """Limit the total to what it was when the silence began, so that the silence wait keeps no brake off (I18)."""
+    """Return the number of known holders, capped at the number that `verdicts` recorded when the silence began.
+
+    Otherwise holders that arrive during the silence wait could keep a brake from engaging (I18).
+    """
     for verdict in verdicts:
         if known_then := verdict.known(scope):
             known = min(known, known_then)
@@ -183,31 +213,40 @@ def without_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> in
 
 
 def _count_lost_with_leases(state: State, name: str) -> int:
-    """Count the holders that have lost a lease and have another. With 100,000 this takes as long as a whole batch."""
+    """Count the namespace's holders that have lost a lease but still have another, and cache the result.
+
+    With 100,000 holders, this takes as long as applying a whole batch.
+    """
     count = sum(map(state.renewed_leases[name].__contains__, state.expired_holders.get(name, ())))
     state.lost_with_leases[name] = (count, state.event_index)
     return count
 
 
 def _lost_with_leases_max(state: State, name: str) -> int:
-    """An upper bound on that count. It rises only by an expiry or an acquire, and each of those has an event."""
+    """Return a cheap upper bound on `_count_lost_with_leases`, from its cached result.
+
+    The count rises only through an expiry or an acquire. Each of those emits an event, so the number of events since
+    the cached count bounds the rise.
+    """
     lost = len(state.expired_holders.get(name, ()))
     count, event_index = state.lost_with_leases.get(name, (lost, 0))
-    return min(lost, count + state.event_index - event_index)
+    events_since_count = state.event_index - event_index
+    return min(lost, count + events_since_count)
 
 
 # -- Holders that are about to lose leases -----------------------------------------------------------------------------
 
 
 def misses_heartbeats(state: State, session: Session) -> bool:
+    """Return True if so little of the session's TTL is left that its holder has missed two heartbeats."""
     left_ms = session.deadline_ms - state.clock_ms
     return SILENT_SHARE * left_ms < session.ttl_ms
 
 
 def _unheard(state: State, name: str) -> Collection[str]:
-    """A namespace's holders that are overdue, or miss their heartbeats in every session that has leases.
+    """Return the namespace's holders that are overdue, or that miss their heartbeats in all their sessions with leases.
 
-    In a large namespace, only the overdue ones. The fleet's brake estimates the others.
+    For a namespace with many sessions, return only the overdue holders. The fleet's brake estimates the others.
     """
     overdue = state.overdue.holders.get(name, ())
     is_large = state.session_tokens.counts.get(name, 0) > SESSIONS_SAMPLED_MAX
@@ -220,7 +259,7 @@ def _unheard(state: State, name: str) -> Collection[str]:
 
 
 def estimate_silent(state: State) -> int:
-    """Estimate how many holders of the fleet miss their heartbeats, beside those that are counted by name."""
+    """Estimate from a sample how many holders of the fleet miss their heartbeats, besides those known to be missing."""
     sample = [state.sessions[each] for each in _sampled_sessions(state)]
     if not sample:
         return 0
@@ -228,15 +267,15 @@ def estimate_silent(state: State) -> int:
     heard: set[HolderKey] = set()
     for session in sample:
         key = (session.namespace, session.holder)
-        if _is_estimated(state, key):
+        if _counts_in_estimate(state, key):
             holders.add(key)
             if not misses_heartbeats(state, session):
                 heard.add(key)
     return len(holders - heard) * len(state.sessions) // len(sample)
 
 
-def _is_estimated(state: State, key: HolderKey) -> bool:
-    """Whether the fleet's brake counts this holder, and does not know yet that it is missing."""
+def _counts_in_estimate(state: State, key: HolderKey) -> bool:
+    """Return True if the fleet's brake counts this holder, and has not yet recorded it as missing or overdue."""
     name, holder = key
     if not brake_scopes.is_armed(state.namespaces[name]) or holder not in state.renewed_leases[name]:
         return False
@@ -245,9 +284,10 @@ def _is_estimated(state: State, key: HolderKey) -> bool:
 
 
 def _sampled_sessions(state: State) -> Iterator[str]:
-    """Sample the sessions evenly by age, because those of one service are opened together.
+    """Return the ids of a sample of the sessions.
 
-    The clock selects them, so the sample is the same on every node, and changes each time.
+    The sample is spread evenly by age, because the sessions of one service are opened together. Its offset is a hash of
+    the cluster time, so the sample is the same on every node, and changes over time.
     """
     sessions = state.sessions
     if len(sessions) <= SESSIONS_SAMPLED_MAX or not state.features.even_samples:

@@ -1,12 +1,13 @@
-"""The cluster's own records: identity, members, bounds, epoch, and the digests that nodes compare.
+"""Applies the operations on the cluster itself: its identity, members, bounds, epoch, and the comparison of digests.
 
-A member's record says what is wanted. Raft's configuration, unknown here, says which members vote. An operator changes
-the record, the leader reconfigures Raft, and `settle` records the result.
+A member's record holds the role that the member should have. Which members actually vote is decided by Raft's
+configuration, which the state machine cannot see. An operator changes the record, the leader reconfigures Raft, and
+`settle_member` records the result.
 
 Invariants:
-- While a member joins or leaves, no other is added or removed. A leaving member may be taken back.
-- The first difference between digests pauses all cleanups in the same entry, before it is known which node is right.
-  Only an operator lifts that pause (I3).
+- While one member is joining or leaving, no other member can be added or removed. A leaving member can be added back.
+- The first mismatch between digests pauses all cleanups in the same log entry, before it is known which node is right.
+  Only an operator can lift that pause (I3).
 """
 
 import re
@@ -36,18 +37,22 @@ from garbagetruck.cluster.machine.tables import DIGEST_MASK
 from garbagetruck.cluster.machine.validation import COUNT_MAX
 
 BOUND_MS_MAX = 3_660 * DAY_MS
+"""The highest allowed value for any duration in `Bounds`: about ten years."""
 _INCARNATION_ID = re.compile(r"[A-Za-z0-9]{1,64}", re.ASCII)
 
 
-def create(state: State, operation: CreateCluster) -> Acknowledged | Refused:
+def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Refused:
+    """Record the id, the incarnation and the founding members of a new cluster."""
     if state.cluster_id:
         return Refused(Reason.CLUSTER_EXISTS, f"this log belongs to cluster {state.cluster_id!r} already")
     names = {member.id for member in operation.members}
-    if not operation.cluster_id or not all(names) or not 0 < operation.incarnation < 1 << 13:
+    is_valid_incarnation = 0 < operation.incarnation < 1 << 13
+    if not operation.cluster_id or not all(names) or not is_valid_incarnation:
         return Refused(Reason.INVALID_ARGUMENT, "a cluster needs an id, members and an incarnation from 1 to 8191")
-    if not 0 < len(names) == len(operation.members) <= state.bounds.members_max:
-        most = state.bounds.members_max
-        return Refused(Reason.INVALID_ARGUMENT, f"a cluster needs 1 to {most} members, each under a name of its own")
+    are_names_unique = len(names) == len(operation.members)
+    if not are_names_unique or not 0 < len(names) <= state.bounds.members_max:
+        maximum = state.bounds.members_max
+        return Refused(Reason.INVALID_ARGUMENT, f"a cluster needs 1 to {maximum} members, each under a name of its own")
     state.cluster_id = operation.cluster_id
     state.incarnation = operation.incarnation
     for member in operation.members:
@@ -56,7 +61,7 @@ def create(state: State, operation: CreateCluster) -> Acknowledged | Refused:
 
 
 def name_incarnation(state: State, operation: NameIncarnation) -> Acknowledged | Refused:
-    """The first id wins, so two leaders that each drew one end up with the same."""
+    """Set the incarnation's random id. Only the first id is accepted, in case two leaders have each generated one."""
     if not _INCARNATION_ID.fullmatch(operation.id):
         return Refused(Reason.INVALID_ARGUMENT, "an incarnation's id is 1 to 64 letters and digits")
     if not state.cluster_id:
@@ -67,61 +72,71 @@ def name_incarnation(state: State, operation: NameIncarnation) -> Acknowledged |
     return Acknowledged()
 
 
-def register(state: State, operation: RegisterMember) -> Acknowledged | Refused:
+def register_member(state: State, operation: RegisterMember) -> Acknowledged | Refused:
+    """Update a member's record with the addresses, version and feature level that its node reports."""
     member = operation.member
-    known = state.members.get(member.id)
-    if known is None:
+    existing = state.members.get(member.id)
+    if existing is None:
         return Refused(Reason.MEMBER_UNKNOWN, f"{member.id!r} is not a member of cluster {state.cluster_id!r}")
-    if known.disk_id and known.disk_id != member.disk_id:
+    if existing.disk_id and existing.disk_id != member.disk_id:
         return Refused(
             Reason.MEMBER_UNKNOWN,
             f"member {member.id!r} is known with another data folder; a wiped node must return as a new member",
         )
-    # A node of the oldest level takes any address, and all must decide alike (I3).
+    # A node at feature level 1 accepts duplicate addresses. All nodes must reach the same outcome (I3), so the check
+    # applies only once every member has a higher level.
     readable = features.at(features.cluster_level(state.members.values(), state.level_used))
-    taken = _taken(state, member) if readable.full_member_records else None
-    if taken is not None:
-        return taken
-    # A node does not choose its role. A node of feature level 1 sends no peer address.
-    member = replace(member, role=known.role, peer=member.peer or known.peer)
-    if known != member:
+    address_refusal = _refuse_if_address_taken(state, member) if readable.full_member_records else None
+    if address_refusal is not None:
+        return address_refusal
+    # The recorded role stays, because a node cannot choose its role. The recorded peer address stays if the node sends
+    # none, as a node at feature level 1 does.
+    member = replace(member, role=existing.role, peer=member.peer or existing.peer)
+    if existing != member:
         state.members.put(member.id, member)
         state.emit(EventType.MEMBER_CHANGED, detail=sentences.member_registered(member.id, member.api, member.version))
     return Acknowledged()
 
 
-def add(state: State, operation: AddMember) -> MemberChanged | Refused:
+def add_member(state: State, operation: AddMember) -> MemberChanged | Refused:
+    """Add a new member as a learner, or cancel the removal of a member that is still leaving."""
     wanted = operation.member
-    known = state.members.get(wanted.id)
-    if known is not None and known.role is MemberRole.LEAVING:
-        return _take_back(state, operation, known)
-    if refusal := _pending(state) or _exists(known) or _taken(state, wanted):
+    existing = state.members.get(wanted.id)
+    if existing is not None and existing.role is MemberRole.LEAVING:
+        return _cancel_removal(state, operation, existing)
+    if (
+        refusal := _refuse_if_change_pending(state)
+        or _refuse_if_member_exists(existing)
+        or _refuse_if_address_taken(state, wanted)
+    ):
         return refusal
-    most = state.bounds.members_max
-    if len(state.members) >= most:
-        return over_quota("the cluster", "members_max", most, "remove a member first")
+    maximum = state.bounds.members_max
+    if len(state.members) >= maximum:
+        return over_quota("the cluster", "members_max", maximum, "remove a member first")
     member = replace(wanted, version="", feature_level=0, role=MemberRole.LEARNER)
     state.members.put(member.id, member)
     state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_added(member.id, member.raft))
     return MemberChanged(member)
 
 
-def _take_back(state: State, operation: AddMember, known: MemberRecord) -> MemberChanged | Refused:
-    """Turn a leaving member into a learner. The leader then makes it a voter, if it no longer is one.
+def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) -> MemberChanged | Refused:
+    """Cancel a member's removal by making it a learner again. The leader then restores its vote if necessary.
 
-    The request must name its disk. Otherwise it means another node, which has to wait until this one is gone.
+    The request must have the member's disk id. With another disk id it is about a different node, which has to wait
+    until the leaving member is gone.
     """
     wanted = operation.member
-    if wanted.disk_id != known.disk_id:
-        pending = _pending(state)
-        assert pending is not None, "one that leaves is on its way"
-        named = f"name its data folder, {known.disk_id}, as disk_id" if known.disk_id else "name no disk_id"
-        back = f"to take it back, {named}"
-        return replace(pending, message=f"{pending.message}; {back}")
-    if refusal := _pending(state, undone=known.id) or _taken(state, wanted):
+    if wanted.disk_id != existing.disk_id:
+        pending = _refuse_if_change_pending(state)
+        assert pending is not None, "a leaving member is a pending change of membership"
+        remedy = f"name its data folder, {existing.disk_id}, as disk_id" if existing.disk_id else "name no disk_id"
+        return replace(pending, message=f"{pending.message}; to take it back, {remedy}")
+    if refusal := _refuse_if_change_pending(state, except_member_id=existing.id):
+        return refusal
+    if refusal := _refuse_if_address_taken(state, wanted):
         return refusal
     addresses = {"api": wanted.api, "http": wanted.http, "raft": wanted.raft, "peer": wanted.peer}
-    member = replace(known, role=MemberRole.LEARNER, **addresses)
+    member = replace(existing, role=MemberRole.LEARNER, **addresses)
     state.members.put(member.id, member)
     state.emit(
         EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_taken_back(member.id, member.raft)
@@ -129,7 +144,8 @@ def _take_back(state: State, operation: AddMember, known: MemberRecord) -> Membe
     return MemberChanged(member)
 
 
-def remove(state: State, operation: RemoveMember) -> MemberChanged | Refused:
+def remove_member(state: State, operation: RemoveMember) -> MemberChanged | Refused:
+    """Mark a member as leaving, or delete its record immediately if it is a learner that never had a data folder."""
     member = state.members.get(operation.member_id)
     if member is None:
         return Refused(
@@ -137,20 +153,25 @@ def remove(state: State, operation: RemoveMember) -> MemberChanged | Refused:
             f"{operation.member_id!r} is not a member of cluster {state.cluster_id!r}",
             "member_id",
         )
-    if refusal := _pending(state, undone=member.id if member.role is MemberRole.LEARNER else ""):
+    # Removing a learner cancels its own pending join, so that join must not block the removal.
+    cancelled_member_id = member.id if member.role is MemberRole.LEARNER else ""
+    if refusal := _refuse_if_change_pending(state, except_member_id=cancelled_member_id):
         return refusal
-    if member.role is MemberRole.VOTER and _voters(state) == 1:
+    if member.role is MemberRole.VOTER and _count_voters(state) == 1:
         return Refused(Reason.LAST_VOTER, f"{member.id} is the only member that votes: add another first", "member_id")
     if member.disk_id or member.role is MemberRole.VOTER:
         state.members.put(member.id, replace(member, role=MemberRole.LEAVING))
     else:
-        state.members.pop(member.id)  # no node ever registered under this id, so Raft cannot know it
+        state.members.pop(member.id)  # No node has registered under this id, so Raft's configuration cannot have it.
     state.emit(EventType.MEMBER_CHANGED, holder=operation.actor, detail=sentences.member_removed(member.id))
     return MemberChanged(member)
 
 
-def settle(state: State, operation: SettleMember) -> Acknowledged | Refused:
-    """Record a finished change of membership. Idempotent: a new leader may repeat its predecessor's operation."""
+def settle_member(state: State, operation: SettleMember) -> Acknowledged | Refused:
+    """Record that Raft has finished a membership change: a learner has become a voter, or a leaving member is gone.
+
+    This is idempotent, because a new leader may repeat its predecessor's operation.
+    """
     member = state.members.get(operation.member_id)
     if operation.settled == "gone":
         if member is not None and member.role is not MemberRole.LEAVING:
@@ -167,10 +188,13 @@ def settle(state: State, operation: SettleMember) -> Acknowledged | Refused:
     return Acknowledged()
 
 
-def _pending(state: State, *, undone: str = "") -> Refused | None:
-    """Refuse a second change while one is under way. `undone`: the member whose own change is being reversed."""
+def _refuse_if_change_pending(state: State, *, except_member_id: str = "") -> Refused | None:
+    """Return a refusal if any member is still joining or leaving, and otherwise None.
+
+    The member `except_member_id` is ignored, because the caller is cancelling that member's own change.
+    """
     for each in state.members.values():
-        if each.role is not MemberRole.VOTER and each.id != undone:
+        if each.role is not MemberRole.VOTER and each.id != except_member_id:
             doing = "joining" if each.role is MemberRole.LEARNER else "leaving"
             return Refused(
                 Reason.MEMBERSHIP_CHANGE_PENDING,
@@ -180,47 +204,56 @@ def _pending(state: State, *, undone: str = "") -> Refused | None:
     return None
 
 
-def _exists(known: MemberRecord | None) -> Refused | None:
-    if known is None:
+def _refuse_if_member_exists(existing: MemberRecord | None) -> Refused | None:
+    """Return a refusal if the member to be added already has the record `existing`, and otherwise None."""
+    if existing is None:
         return None
-    return Refused(Reason.MEMBER_EXISTS, f"{known.id!r} is a member already: remove it first", "member.id")
+    return Refused(Reason.MEMBER_EXISTS, f"{existing.id!r} is a member already: remove it first", "member.id")
 
 
-def _taken(state: State, wanted: MemberRecord) -> Refused | None:
-    """Refuse an address that belongs to another member."""
-    others = (each for each in state.members.values() if each.id != wanted.id)
-    known = {address: each.id for each in others for _, address in _addresses(each)}
-    for field, address in _addresses(wanted):
-        if address in known:
-            message = f"member.{field}: {address} is an address of {known[address]}"
+def _refuse_if_address_taken(state: State, wanted: MemberRecord) -> Refused | None:
+    """Return a refusal if an address of `wanted` belongs to another member, and otherwise None."""
+    owner_by_address: dict[str, str] = {}
+    for other in state.members.values():
+        if other.id != wanted.id:
+            for _, address in _normalised_addresses(other):
+                owner_by_address[address] = other.id
+    for field, address in _normalised_addresses(wanted):
+        if address in owner_by_address:
+            message = f"member.{field}: {address} is an address of {owner_by_address[address]}"
             return Refused(Reason.MEMBER_EXISTS, message, f"member.{field}")
     return None
 
 
-def _addresses(member: MemberRecord) -> Iterator[tuple[str, str]]:
+def _normalised_addresses(member: MemberRecord) -> Iterator[tuple[str, str]]:
+    """Yield (field name, address) for each address that the member has, with `localhost` normalised to 127.0.0.1."""
     for field in ("api", "http", "raft", "peer"):
         address: str = getattr(member, field)
         if address:
-            yield field, address.replace("localhost:", "127.0.0.1:")  # the same host
+            yield field, address.replace("localhost:", "127.0.0.1:")
 
 
-def _voters(state: State) -> int:
+def _count_voters(state: State) -> int:
     return sum(each.role is MemberRole.VOTER for each in state.members.values())
 
 
 def enter_epoch(state: State, operation: EnterEpoch) -> Acknowledged:
+    """Record the leader of the epoch that this batch starts."""
     state.leader = operation.leader
     state.emit(EventType.LEADER_CHANGED, detail=sentences.leader_changed(operation.leader, state.epoch))
     return Acknowledged()
 
 
 def set_bounds(state: State, operation: SetBounds) -> Acknowledged | Refused:
+    """Replace the cluster's bounds, or refuse if one of them is out of range."""
     bounds = operation.bounds
     for name in bounds.__struct_fields__:
         value: int = getattr(bounds, name)
-        most = BOUND_MS_MAX if "_ms_" in name else COUNT_MAX
-        if not 1 <= value <= most:
-            return Refused(Reason.INVALID_ARGUMENT, f"bounds.{name}: is {value}; it must be from 1 to {most}", "bounds")
+        maximum = BOUND_MS_MAX if "_ms_" in name else COUNT_MAX
+        if not 1 <= value <= maximum:
+            return Refused(
+                Reason.INVALID_ARGUMENT, f"bounds.{name}: is {value}; it must be from 1 to {maximum}", "bounds"
+            )
     if bounds.ttl_ms_min > bounds.ttl_ms_max:
         return Refused(Reason.INVALID_ARGUMENT, "bounds.ttl_ms_min: is above ttl_ms_max", "bounds")
     state.bounds = bounds
@@ -230,13 +263,15 @@ def set_bounds(state: State, operation: SetBounds) -> Acknowledged | Refused:
 # -- Digests -----------------------------------------------------------------------------------------------------------
 
 NOTES_MAX = 8
-"""Digests that are remembered; the oldest goes. A report of an older one is refused."""
+"""How many of the leader's latest digests the state keeps. A node's report about an older digest is refused."""
 INDEX_MAX = (1 << 63) - 1
 
 
 def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
+    """Record the leader's digest for a log index, so that the other nodes can compare their own digests with it."""
     index = operation.index
-    last = next(reversed(tuple(state.digest_notes)), 0)
+    noted_indexes = tuple(state.digest_notes)
+    last = noted_indexes[-1] if noted_indexes else 0
     if not last < index <= INDEX_MAX or not 0 <= operation.digest <= DIGEST_MASK:
         return Refused(Reason.INVALID_ARGUMENT, f"invalid digest for entry {index}; the last noted entry is {last}")
     state.digest_notes.keep(index, DigestNote(index, operation.digest, state.leader), NOTES_MAX)
@@ -244,6 +279,7 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
 
 
 def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refused:
+    """Record a node's digest for a log index that the leader has noted. The first mismatch pauses all cleanups."""
     node_id = operation.node_id
     digest = operation.digest
     if node_id not in state.members:
@@ -252,36 +288,44 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
     if noted is None or not 0 <= digest <= DIGEST_MASK:
         return Refused(Reason.DIGEST_NOT_NOTED, f"no digest is noted for entry {operation.index}, or not any more")
     if digest == noted.digest and not noted.differs:
-        return Acknowledged()  # all nodes agree so far
-    known = open_difference(state) is not None
-    reports = tuple(sorted((dict(noted.reports) | {node_id: digest}).items()))
+        return Acknowledged()  # All nodes agree so far, so there is nothing to record.
+    had_mismatch = open_difference(state) is not None
+    digest_by_node = dict(noted.reports) | {node_id: digest}
+    reports = tuple(sorted(digest_by_node.items()))
     state.digest_notes.put(noted.index, replace(noted, reports=reports))
     if digest != noted.digest:
         detail = sentences.digests_differ(noted, node_id, digest)
         state.emit(EventType.DIGESTS_DIFFER, holder=node_id, detail=detail)
-        if not known:
-            _pause(state, detail)
+        if not had_mismatch:
+            _pause_for_mismatch(state, detail)
     return Acknowledged()
 
 
 def open_difference(state: State) -> DigestNote | None:
-    """The latest note that some node contradicts; None when there is none, or an operator has resumed since."""
-    return next((each for each in reversed(tuple(state.digest_notes.values())) if each.differs), None)
+    """Return the latest digest note for which a node has reported a different digest than the leader.
+
+    Return None if there is no such note, or if an operator has resumed cleanups since.
+    """
+    newest_first = reversed(tuple(state.digest_notes.values()))
+    return next((each for each in newest_first if each.differs), None)
 
 
-def clear_differences(state: State) -> None:
-    """Forget the differences when an operator resumes. A node that still differs is found at the next note."""
+def clear_digest_mismatches(state: State) -> None:
+    """Drop the digest notes that have a mismatch, because an operator has resumed cleanups.
+
+    A node whose state still differs is detected again when the leader notes its next digest.
+    """
     for index in [each.index for each in state.digest_notes.values() if each.differs]:
         state.digest_notes.pop(index)
 
 
 def digests_of(noted: DigestNote) -> dict[str, int]:
-    """Node -> digest, for the leader that noted it and the nodes that reported."""
+    """Return the digests in a note by node id: that of the leader, and those that other nodes have reported."""
     return {noted.noted_by: noted.digest} | dict(noted.reports)
 
 
 def majority(noted: DigestNote, voters: frozenset[str]) -> int | None:
-    """The digest that more than half of the voters are known to have, or None."""
+    """Return the digest that more than half of the voters are known to have, or None if there is no such digest."""
     counts = Counter(digest for node_id, digest in digests_of(noted).items() if node_id in voters)
     for digest, number in counts.items():
         if 2 * number > len(voters):
@@ -289,8 +333,10 @@ def majority(noted: DigestNote, voters: frozenset[str]) -> int | None:
     return None
 
 
-def _pause(state: State, detail: str) -> None:
-    reason = sentences.paused(detail, state.cleanups_pause_reason if state.cleanups_paused else "")
+def _pause_for_mismatch(state: State, detail: str) -> None:
+    """Pause all cleanups of the cluster because of a digest mismatch, keeping the reason of any earlier pause."""
+    earlier_reason = state.cleanups_pause_reason if state.cleanups_paused else ""
+    reason = sentences.paused(detail, earlier_reason)
     state.cleanups_pause_reason = reason
     state.cleanups_paused = True
     state.emit(EventType.CLEANUPS_PAUSED, detail=reason)

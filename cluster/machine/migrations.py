@@ -1,6 +1,7 @@
-"""What changes in an existing state when the cluster begins to use a feature. Each step runs once.
+"""Migrates the existing state when the cluster begins to use a higher feature level. Each step runs once.
 
-An upgrade frees nothing that a brake holds: where a fact was not recorded, the safer one is assumed.
+An upgrade never frees a cleanup that a brake holds back. Where an older level did not record a fact, a migration
+assumes the safer value.
 """
 
 from msgspec.structs import replace
@@ -22,7 +23,10 @@ from garbagetruck.cluster.machine.state import State
 
 
 def migrate(state: State, level: int) -> None:
-    """Use `level` from here on, unless a higher one is in use."""
+    """Raise the feature level in use to `level`, and run the migration step of each feature that this enables.
+
+    Nothing changes if `level`, or a higher level, is already in use.
+    """
     before = state.level_used
     state.use_level(level)
     for feature, step in _STEPS:
@@ -30,23 +34,29 @@ def migrate(state: State, level: int) -> None:
             step(state)
 
 
-def _note_renewers(state: State) -> None:
+def _mark_holders_as_renewing(state: State) -> None:
+    """Record every holder with a session or a lease as a holder that renews. Older levels did not record which do."""
     for session in state.sessions.values():
         state.note_renewer(session.namespace, session.holder)
     for lease in state.leases.values():
         state.note_renewer(lease.namespace, lease.holder)
 
 
-def _mark_expired(state: State) -> None:
-    """Mark the resources that lost a lease by expiry and still have others. Orphans count as marked anyway."""
+def _mark_resources_with_expired_leases(state: State) -> None:
+    """Mark the resources that have lost a lease by expiry and still have other leases.
+
+    Orphans need no mark, because an orphan without a record of how its leases ended is assumed to have lost one.
+    """
     for ended in state.ended_leases.values():
-        resource = state.resources.get((ended.namespace, ended.resource)) if ended.reason in EXPIRY else None
+        if ended.reason not in EXPIRY:
+            continue
+        resource = state.resources.get((ended.namespace, ended.resource))
         if resource is not None and resource.leases and resource.generation <= ended.token:
             transitions.mark_expired(state, resource, ended.holder)
 
 
-def _restart_brakes(state: State) -> None:
-    """Start the time limit of engaged brakes now, and cap the wait after a release."""
+def _start_brake_time_limits(state: State) -> None:
+    """Start the time limit of each engaged brake now, and cap the wait that follows each brake's release."""
     latest_ms = state.passed_ms(brakes.RETURN_MS_MAX)
     for each in list(state.namespaces.values()):
         since_ms = state.clock_ms if each.brake_engaged else 0
@@ -58,49 +68,65 @@ def _restart_brakes(state: State) -> None:
         state.fleet = replace(fleet, since_ms=since_ms, cleanups_not_before_ms=wait_ms)
 
 
-def _retime_orphans(state: State) -> None:
-    """Until now, a raised minimum grace did not reach existing orphans."""
+def _apply_minimum_grace_to_orphans(state: State) -> None:
+    """Apply each namespace's current minimum grace to its existing orphans, which older levels did not do."""
     for name in state.namespaces:
         resources.retime(state, Retiming(name))
 
 
-def _is_new(state: State) -> bool:
-    """Only a new cluster gets new defaults. One that has run before has a bound on stories by now."""
+def _is_new_cluster(state: State) -> bool:
+    """Return True if the cluster has just been founded, so that it should get the new defaults.
+
+    A cluster that has run before is recognised by `stories_ms_max`, which its leader has set by then.
+    """
     return not state.stories_ms_max
 
 
-def _lengthen_retries(state: State) -> None:
-    if _is_new(state) and state.namespaces[DEFAULT_NAMESPACE] == Namespace(DEFAULT_NAMESPACE):
+def _enable_long_retries(state: State) -> None:
+    """Give a new cluster's default namespace the longer default retries, unless its settings have been changed."""
+    if _is_new_cluster(state) and state.namespaces[DEFAULT_NAMESPACE] == Namespace(DEFAULT_NAMESPACE):
         state.namespaces.put(DEFAULT_NAMESPACE, Namespace(DEFAULT_NAMESPACE, cleanup=namespaces.DEFAULT_CLEANUP))
 
 
-def _remember_keeps(state: State) -> None:
-    """In a cluster that has run before, a program may erase a kept thing by leasing it again."""
-    if _is_new(state):
+def _set_default_keep_budget(state: State) -> None:
+    """Make a new cluster remember its keeps, with the default memory budget.
+
+    An existing cluster is left as it is, because its programs may rely on erasing a kept thing by leasing it again.
+    """
+    if _is_new_cluster(state):
         keeps.set_budget(state, keeps.KEEPS_MIB_DEFAULT)
 
 
-def _doubt_unfinished_restore(state: State) -> None:
-    """A cluster that was restored at an earlier level has cleaned nothing of the backup while it still waits."""
+def _put_restored_resources_in_doubt(state: State) -> None:
+    """Put the restored resources in doubt (see `doubts`) in each namespace that is still waiting after a restore.
+
+    The restore happened at an earlier feature level. While the wait lasts, no resource from the backup has been
+    cleaned.
+    """
     doubts.begin(state, [name for name in state.namespaces if quarantine.left_ms(state, name) is not None])
 
 
-def _keep_promises(state: State) -> None:
-    """Until now, the answer to a repeated acquire included the time that a stream had added to the session (I1)."""
+def _record_promised_deadlines(state: State) -> None:
+    """Record the current deadline of each overdue session as promised to its holder (I1).
+
+    At older levels, the response to a repeated acquire included the time that a stream had added to the session, so the
+    holder may rely on that deadline.
+    """
     for each in list(state.overdue.values()):
         state.overdue.put(each.id, replace(each, promised_ms=state.sessions[each.id].deadline_ms))
 
 
 _STEPS = (
-    (Features.renewers, _note_renewers),
-    (Features.lease_ends, _mark_expired),
-    (Features.brake_time_limits, _restart_brakes),
-    (Features.retiming, _retime_orphans),
-    (Features.long_retries, _lengthen_retries),
-    (Features.remembered_keeps, _remember_keeps),
+    (Features.renewers, _mark_holders_as_renewing),
+    (Features.lease_ends, _mark_resources_with_expired_leases),
+    (Features.brake_time_limits, _start_brake_time_limits),
+    (Features.retiming, _apply_minimum_grace_to_orphans),
+    (Features.long_retries, _enable_long_retries),
+    (Features.remembered_keeps, _set_default_keep_budget),
     (Features.stores, stores.note_earlier_uses),
     (Features.restored_steps, cleanups.mark_restored),
     (Features.departures, brakes.assume_losses),
-    (Features.doubts, _doubt_unfinished_restore),
-    (Features.silence_waits, _keep_promises),
+    (Features.doubts, _put_restored_resources_in_doubt),
+    (Features.silence_waits, _record_promised_deadlines),
 )
+"""The migration steps in the order in which they run, each with the feature that triggers it."""

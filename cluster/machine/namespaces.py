@@ -1,4 +1,7 @@
-"""Namespaces and the switches on cleanups: settings, pauses, the brake's release by an operator."""
+"""Applies an operator's changes to namespaces and limits, and pauses and resumes cleanups.
+
+A resume can also release a brake, or end a namespace's wait after a restore.
+"""
 
 from typing import TypeVar
 
@@ -38,10 +41,11 @@ from garbagetruck.cluster.machine.state import State
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
 
 DEFAULT_CLEANUP = CleanupSettings(attempts_max=100)
-"""The default of new namespaces with `Features.long_retries`: the attempts spread over five to six hours."""
+"""The cleanup settings of new namespaces with `Features.long_retries`. The attempts span five to six hours."""
 
 
 def unknown(name: str) -> Refused:
+    """Return the refusal for a namespace that does not exist."""
     return Refused(
         Reason.NAMESPACE_NOT_FOUND,
         f"no namespace {name!r}; create it with `namespace set`",
@@ -51,6 +55,7 @@ def unknown(name: str) -> Refused:
 
 
 def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refused:
+    """Create a namespace or change its settings, and apply the change to its orphans, silent sessions and brake."""
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
         if len(state.namespaces) >= state.bounds.namespaces_max:
@@ -59,17 +64,17 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
             )
         if operation.revision:
             return unknown(operation.namespace)
-        namespace = Namespace(
-            operation.namespace, 0, cleanup=DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
-        )
+        default_cleanup = DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
+        namespace = Namespace(operation.namespace, revision=0, cleanup=default_cleanup)
     elif operation.revision and operation.revision != namespace.revision:
         return Refused(
             Reason.NAMESPACE_CHANGED,
-            f"namespace {namespace.name!r} is at revision {namespace.revision}, not {operation.revision}: read it again",
+            f"namespace {namespace.name!r} is at revision {namespace.revision}, not {operation.revision}: "
+            "read it again",
             "revision",
             metadata=(("namespace", namespace.name), ("revision", str(namespace.revision))),
         )
-    changed = _with_settings(namespace, operation)
+    changed = _apply_settings(namespace, operation)
     if changed.cleanup.retry_delay_ms_min > changed.cleanup.retry_delay_ms_max:
         delays = changed.cleanup
         return Refused(
@@ -83,8 +88,9 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     state.emit(
         EventType.NAMESPACE_CHANGED, changed.name, holder=operation.actor, detail=sentences.revision(changed.revision)
     )
-    graces = {(each.cleanup.grace_ms_min, each.scratch_grace_ms) for each in (namespace, changed)}
-    if len(graces) > 1 and state.features.retiming:
+    old_graces = (namespace.cleanup.grace_ms_min, namespace.scratch_grace_ms)
+    new_graces = (changed.cleanup.grace_ms_min, changed.scratch_grace_ms)
+    if new_graces != old_graces and state.features.retiming:
         resources.retime(state, Retiming(changed.name))
     if changed.silence_wait_ms < namespace.silence_wait_ms:
         overdue.reconsider(state, (each.id for each in state.overdue.values() if each.namespace == changed.name))
@@ -94,23 +100,26 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
 
 
 def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged | Refused:
-    """Remove a namespace's settings. Its embargoes and the records of what has ended run out by themselves."""
+    """Delete a namespace, or refuse if it still has resources, sessions or keeps.
+
+    Its embargoes, and its records of ended leases, sessions and cleanups, are left to expire by themselves.
+    """
     name = operation.namespace
     if name == DEFAULT_NAMESPACE:
         return Refused(Reason.INVALID_ARGUMENT, f"namespace: {name!r} always exists; name another one", "namespace")
     if name not in state.namespaces:
         return unknown(name)
-    left = state.resource_totals.get(name, 0)
-    sessions = state.session_tokens.counts.get(name, 0) + sum(
-        each.namespace == name for each in state.draining.values()
-    )
-    if left or sessions:
+    resource_count = state.resource_totals.get(name, 0)
+    open_sessions = state.session_tokens.counts.get(name, 0)
+    draining_sessions = sum(each.namespace == name for each in state.draining.values())
+    sessions = open_sessions + draining_sessions
+    if resource_count or sessions:
         return Refused(
             Reason.NAMESPACE_NOT_EMPTY,
-            f"namespace {name!r} is not empty (resources: {left}, sessions: {sessions}); close its sessions, and let "
-            "its resources be cleaned or forget them",
+            f"namespace {name!r} is not empty (resources: {resource_count}, sessions: {sessions}); close its sessions, "
+            "and let its resources be cleaned or forget them",
             "namespace",
-            metadata=(("resources", str(left)), ("sessions", str(sessions))),
+            metadata=(("resources", str(resource_count)), ("sessions", str(sessions))),
         )
     if kept := state.keeps.counts[name]:
         return Refused(
@@ -140,6 +149,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
 
 
 def set_limits(state: State, operation: SetLimits) -> Acknowledged:
+    """Change the cluster-wide limits that the operation sets, and leave the others as they are."""
     if given := operation.given:
         detail = sentences.settings(given)
         if history_mib := given.pop("history_mib_max", 0):
@@ -151,10 +161,15 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
     return Acknowledged()
 
 
-def _with_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
-    """The namespace at its next revision. Whoever raises the grace wants time, so that unsets the scratch grace."""
-    cleanup = _overlay(namespace.cleanup, operation.cleanup, "cleanup.", operation.given)
-    if operation.scratch_grace_ms is not None or cleanup.grace_ms_min > namespace.cleanup.grace_ms_min:
+def _apply_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
+    """Return the namespace with the operation's settings applied, at its next revision.
+
+    Raising the minimum grace unsets the shorter scratch grace, unless the operation sets that too: an operator who
+    raises the grace wants more time before every deletion.
+    """
+    cleanup = _merge_settings(namespace.cleanup, operation.cleanup, "cleanup.", operation.given)
+    is_grace_raised = cleanup.grace_ms_min > namespace.cleanup.grace_ms_min
+    if operation.scratch_grace_ms is not None or is_grace_raised:
         namespace = replace(namespace, scratch_grace_ms=operation.scratch_grace_ms)
     if operation.brake_wait_ms_max is not None:
         namespace = replace(namespace, brake_wait_ms_max=operation.brake_wait_ms_max)
@@ -163,22 +178,27 @@ def _with_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     return replace(
         namespace,
         revision=namespace.revision + 1,
-        limits=_overlay(namespace.limits, operation.limits, "limits.", operation.given),
+        limits=_merge_settings(namespace.limits, operation.limits, "limits.", operation.given),
         cleanup=cleanup,
-        brake=_overlay(namespace.brake, operation.brake, "brake.", operation.given),
+        brake=_merge_settings(namespace.brake, operation.brake, "brake.", operation.given),
     )
 
 
-def _overlay(settings: S, wanted: S, prefix: str, given: tuple[str, ...] | None) -> S:
+def _merge_settings(settings: S, wanted: S, prefix: str, given: tuple[str, ...] | None) -> S:
+    """Return `settings` with some fields taken from `wanted`: those that `given` lists under `prefix`.
+
+    If `given` is None, all fields are taken from `wanted`.
+    """
     if given is None:
         return wanted
     names = [name.removeprefix(prefix) for name in given if name.startswith(prefix)]
     return replace(settings, **{name: getattr(wanted, name) for name in names})
 
 
-def pause(state: State, operation: PauseCleanups) -> Acknowledged | Refused:
+def pause_cleanups(state: State, operation: PauseCleanups) -> Acknowledged | Refused:
+    """Pause the cleanups of one namespace, or of the whole cluster if the operation names no namespace."""
     if not operation.namespace:
-        state.cleanups_pause_reason = _pause_reason(state, operation.reason)
+        state.cleanups_pause_reason = _combine_pause_reasons(state, operation.reason)
         state.cleanups_paused = True
         state.emit(EventType.CLEANUPS_PAUSED, holder=operation.actor, detail=sentences.given(operation.reason))
         return Acknowledged()
@@ -193,44 +213,53 @@ def pause(state: State, operation: PauseCleanups) -> Acknowledged | Refused:
     return Acknowledged(changed.revision)
 
 
-def _pause_reason(state: State, reason: str) -> str:
-    """Keep the earlier reason: the cluster may have paused itself, and a resume lifts that pause, too."""
-    before = state.cleanups_pause_reason if state.cleanups_paused and state.features.earlier_pause_reasons else ""
-    if reason in before:
-        return before
-    return sentences.paused(reason, before)
+def _combine_pause_reasons(state: State, reason: str) -> str:
+    """Return the reason for a new pause of the cluster, combined with the reason of a pause that is still in force.
+
+    The cluster may have paused itself earlier. A resume lifts both pauses, so the operator has to see both reasons.
+    """
+    keeps_earlier_reason = state.cleanups_paused and state.features.earlier_pause_reasons
+    earlier_reason = state.cleanups_pause_reason if keeps_earlier_reason else ""
+    if reason in earlier_reason:
+        return earlier_reason
+    return sentences.paused(reason, earlier_reason)
 
 
 def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    fleet_held = state.fleet is not None and state.fleet.engaged
-    braked = operation.release_brake and fleet_held
-    if not state.cleanups_paused and not braked:
-        advice = "; the fleet's brake is engaged: approve with release_brake" if fleet_held else ""
+    """Lift the pause of the whole cluster. With `release_brake`, also release the fleet's brake."""
+    is_fleet_brake_engaged = state.fleet is not None and state.fleet.engaged
+    releases_brake = operation.release_brake and is_fleet_brake_engaged
+    if not state.cleanups_paused and not releases_brake:
+        advice = "; the fleet's brake is engaged: approve with release_brake" if is_fleet_brake_engaged else ""
         return Refused(Reason.NOT_PAUSED, f"cleanups of the cluster are not paused{advice}", "namespace")
     if state.cleanups_paused:
         state.cleanups_paused = False
         state.cleanups_pause_reason = ""
         quarantine.note_resume(state)
-        membership.clear_differences(state)
+        membership.clear_digest_mismatches(state)
         state.emit(EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.given(operation.reason))
-    if braked:
+    if releases_brake:
         brakes.release(state, brake_scopes.FLEET, sentences.brake_approved(operation.actor, operation.reason))
     return Acknowledged()
 
 
-def resume(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """Lift a pause; with `release_brake` also approve what the brake held back."""
+def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
+    """Lift the pause of a namespace, or of the whole cluster if the operation names no namespace.
+
+    With `release_brake`, also release the brake. With `end_wait`, only end the namespace's wait after a restore.
+    """
     if not operation.namespace:
         return _resume_cluster(state, operation)
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
         return unknown(operation.namespace)
-    braked = operation.release_brake and namespace.brake_engaged
+    releases_brake = operation.release_brake and namespace.brake_engaged
     if operation.end_wait:
-        return _end_wait(state, operation)
-    if not namespace.paused and not braked:
+        return _end_restore_wait(state, operation)
+    if not namespace.paused and not releases_brake:
         advice = "; its brake is engaged: approve with release_brake" if namespace.brake_engaged else ""
-        advice += "; it waits after a restore: see end_wait" * quarantine.may_end_early(state, namespace.name)
+        if quarantine.may_end_early(state, namespace.name):
+            advice += "; it waits after a restore: see end_wait"
         return Refused(
             Reason.NOT_PAUSED, f"cleanups of namespace {namespace.name!r} are not paused{advice}", "namespace"
         )
@@ -240,14 +269,17 @@ def resume(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
         state.emit(
             EventType.CLEANUPS_RESUMED, changed.name, holder=operation.actor, detail=sentences.given(operation.reason)
         )
-    if braked:
+    if releases_brake:
         brakes.release(state, changed.name, sentences.brake_approved(operation.actor, operation.reason))
         brakes.end_fleet_wait(state, changed.name)
     return Acknowledged(changed.revision)
 
 
-def _end_wait(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """It lifts no pause, so that the preview which the operator has seen stays true."""
+def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
+    """End a namespace's wait after a restore, or refuse if it has none.
+
+    Any pause stays in force, so that the preview of deletions that the operator has seen remains accurate.
+    """
     name = operation.namespace
     if not quarantine.may_end_early(state, name):
         return Refused(Reason.NOT_PAUSED, f"namespace {name!r} has no wait after a restore to end", "namespace")

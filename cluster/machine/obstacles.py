@@ -1,14 +1,16 @@
-"""May this resource be cleaned now? Every obstacle, for claims, the leader's choice, previews and `explain`.
+"""Finds the obstacles to a cleanup: all reasons why a resource may not be cleaned now.
 
-A claim is refused for the first of these:
+Claims, the leader's choice of the next cleanups, previews and `explain` all use these rules. A claim is refused for the
+first of these reasons that applies:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
-2. It has a hold.
-3. A pause, a brake, a quarantine, a doubt or a reused root stops it, or a brake may be about to: see `_stops_in`.
-4. The sweep is behind, at a feature level without a fair sweep.
-5. The circuit breaker of its handler is open.
+2. The resource has a hold.
+3. A *stop* applies, which is an obstacle that concerns a whole namespace: a pause, a brake that is engaged or may be
+   about to engage, a quarantine, a doubt, or a reused root. See `_find_namespace_stops`.
+4. The expiry sweep is behind, at a feature level without `Features.fair_sweep`.
+5. The circuit breaker of the resource's handler is open.
 
-`State.ready` indexes the resources that pass 1 and 2, so the leader's choice never scans the others. Nothing here
-changes the state. Callers pass in `sweep.blocks_all`, because the sweep depends on this module.
+`State.ready` indexes the resources that pass checks 1 and 2, so the leader never scans the others. Nothing here changes
+the state. Callers pass `sweep.blocks_all` in as `sweep_behind`, because `sweep` depends on this module.
 """
 
 from collections import Counter
@@ -54,13 +56,14 @@ from garbagetruck.cluster.machine.operations import ClaimCleanup
 from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
-OVERRULE = "cleanup now"
-_IN_DOUBT = "it is in doubt, because a restore may have lost its keep"
-_RETIMING = "the namespace's new minimum grace is still being applied"
-_UNSWEPT = "many leases are still being expired, which may engage a brake"
+CLEANUP_NOW_COMMAND = "cleanup now"
+"""The command that deletes a resource's target even though a program still has it locked."""
+_IN_DOUBT_MESSAGE = "it is in doubt, because a restore may have lost its keep"
+_RETIMING_MESSAGE = "the namespace's new minimum grace is still being applied"
+_UNSWEPT_MESSAGE = "many leases are still being expired, which may engage a brake"
 
 
-def _stops_in(
+def _find_namespace_stops(
     state: State,
     namespace: Namespace,
     *,
@@ -69,7 +72,11 @@ def _stops_in(
     with_wait: bool = True,
     with_reuse: bool = True,
 ) -> list[Wait]:
-    """What stops a whole namespace. The stops that can be left out hold only some orphans: see `stops_of`."""
+    """Return the reasons why cleanups in this namespace are stopped, such as a pause or a brake.
+
+    Some stops apply to only some of the orphans. Each `with_*` flag can be set to False to leave out one such kind of
+    stop, as `stops_of` does for a single resource.
+    """
     stops = []
     if state.cleanups_paused or namespace.paused:
         stops.append(Wait.PAUSED)
@@ -88,15 +95,17 @@ def _stops_in(
 
 
 def _waits_after_restore(state: State, name: str) -> bool:
+    """Return True if the namespace has resources in doubt, or its wait after a restore is not over."""
     return bool(state.in_doubt.get(name)) or quarantine.left_ms(state, name) is not None
 
 
 def stops_of(state: State, resource: Resource) -> list[Wait]:
-    """The stops of its namespace that hold this resource."""
-    if not _stops_in(state, namespace := state.namespaces.rows[resource.namespace]):
+    """Return the stops of the resource's namespace, such as a pause or a brake, that apply to this resource."""
+    namespace = state.namespaces.rows[resource.namespace]
+    if not _find_namespace_stops(state, namespace):
         return []
     with_wait = quarantine.holds(state, resource) or doubts.covers(state, resource)
-    return _stops_in(
+    return _find_namespace_stops(
         state,
         namespace,
         with_brakes=brakes.concerns(state, resource),
@@ -110,7 +119,7 @@ def stops_of(state: State, resource: Resource) -> list[Wait]:
 
 
 def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, sweep_behind: bool) -> Refused | None:
-    """Why this claim is refused, or None."""
+    """Return the refusal of this claim, or None if the resource may be claimed now."""
     if resource.state is not DUE or resource.due_ms > state.clock_ms:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} is {resource.state}, not due")
     assert not resource.leases, "what is due has no lease"
@@ -121,9 +130,9 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := stops_of(state, resource):
-        return _refusal(state, resource, stops)
+        return _refusal_for_stops(state, resource, stops)
     if sweep_behind:
-        # The brake has not seen all expiries yet, so nobody knows whether this orphan is one of very many.
+        # The brakes have not counted all expiries yet, so this orphan may still turn out to be part of a mass loss.
         return Refused(Reason.SWEEP_BEHIND, "expiries are still being swept", retry_after_ms=0)
     claim_ms_max = LONG_CLAIM_MS_MAX if state.features.long_claims else state.bounds.claim_ms_max
     if not 0 < operation.duration_ms <= claim_ms_max:
@@ -133,13 +142,14 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     return breakers.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
-def _refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
-    """It has a retry delay only if no stop waits for a person."""
+def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> Refused:
+    """Return the refusal of a claim that these stops block. It has a retry delay only if no stop needs an operator."""
     namespace = state.namespaces[resource.namespace]
-    if Wait.PAUSED in stops or Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged):
+    is_braked = Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged)
+    if Wait.PAUSED in stops or is_braked:
         return Refused(Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused or braked")
     if doubts.covers(state, resource):
-        return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT)
+        return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT_MESSAGE)
     if reused_roots.holds(state, resource):
         return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
     if Wait.RESTORED in stops and (left_ms := quarantine.left_ms(state, namespace.name)) is not None:
@@ -150,11 +160,19 @@ def _refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
     if Wait.BRAKE in stops:
         why = f"namespace {namespace.name!r} waits for holders that may still come back"
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=namespace.cleanups_not_before_ms - state.clock_ms)
-    return Refused(Reason.SWEEP_BEHIND, _RETIMING if namespace.name in state.retimings else _UNSWEPT, retry_after_ms=0)
+    return Refused(Reason.SWEEP_BEHIND, _describe_sweep_stop(state, namespace), retry_after_ms=0)
+
+
+def _describe_sweep_stop(state: State, namespace: Namespace) -> str:
+    """Return the message that explains why the namespace's cleanups are waiting for the sweep."""
+    return _RETIMING_MESSAGE if namespace.name in state.retimings else _UNSWEPT_MESSAGE
 
 
 def may_continue(state: State, key: ResourceKey, token: int) -> bool:
-    """Whether the claim `token` may commit a further batch of rows."""
+    """Return True if the claim with this token may commit another batch of rows.
+
+    The claim must still be current, and no hold, stop or operator's verdict may have arrived since it was made.
+    """
     resource = state.resources.get(key)
     if resource is None or resource.claim is None or resource.claim.token != token:
         return False
@@ -165,20 +183,27 @@ def may_continue(state: State, key: ResourceKey, token: int) -> bool:
 
 
 def open_queues(state: State, name: str, host: str = "") -> list[Queue]:
-    """The ready queues of a namespace whose first cleanup no stop holds. The caller checks sweep and breakers."""
+    """Return the namespace's queues of ready cleanups whose first cleanup is not blocked by a pause, brake or other
+    stop.
+
+    The caller must still check the sweep and the circuit breakers.
+    """
     queues = state.ready.queues(name, host)
     namespace = state.namespaces[name]
-    if not _stops_in(state, namespace):
+    if not _find_namespace_stops(state, namespace):
         return list(queues)
-    if _stops_in(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
-        return []  # no resource has to be decoded
+    if _find_namespace_stops(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
+        return []  # This stop applies to every resource, so there is no need to decode and check any.
     return [each for each in queues if next(unstopped(state, name, each, host), None) is not None]
 
 
 def unstopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
-    """A ready queue up to the first cleanup that a stop holds. The cleanups after it fell due later still."""
+    """Iterate over a queue of ready cleanups, and end at the first cleanup that a stop blocks.
+
+    The cleanups behind that one fell due even later, so the stop blocks them too.
+    """
     waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
-    if not _stops_in(state, state.namespaces[name]):
+    if not _find_namespace_stops(state, state.namespaces[name]):
         return waiting
     return takewhile(lambda each: not stops_of(state, each), waiting)
 
@@ -193,21 +218,26 @@ class Obstacle:
     kind: Wait
     description: str
     until_ms: int = 0
-    """When it ends by itself, in cluster time; 0: it does not."""
+    """The cluster time at which the obstacle ends by itself, or 0 if it does not."""
     advice: tuple[str, ...] = ()
+    """The commands that the description recommends."""
 
     @property
     def ends_ms(self) -> int:
-        """`until_ms`, unless the backend is only asked again then."""
+        """When the obstacle is known to end, or 0 if that is unknown.
+
+        If the cleanup waits for the handler's backend, `until_ms` is only the time of the next poll, so this is 0.
+        """
         return 0 if self.kind.ended_by is EndedBy.BACKEND else self.until_ms
 
 
 def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
-    """Everything that keeps a resource from being cleaned at this moment, its own reasons first."""
-    yield from _own_obstacles(state, resource, sweep_behind=sweep_behind)
-    yield from _imposed(state, resource)
+    """Yield every obstacle that keeps the resource from being cleaned now, starting with those from its own state."""
+    yield from _find_own_obstacles(state, resource, sweep_behind=sweep_behind)
+    yield from _find_external_obstacles(state, resource)
     late_until_ms = resources.late_attempts_end_ms(state, resource)
-    if resource.holds and late_until_ms:  # the operator who placed the hold believes the target to be safe
+    # Whoever placed a hold assumes that the target is safe, so warn of earlier attempts that may still delete it.
+    if resource.holds and late_until_ms:
         yield Obstacle(Wait.STRAGGLER, "an attempt from before the hold has failed, and may still land", late_until_ms)
     elif resource.holds and resource.claim is not None:
         why = "a batch of rows from before the hold may still commit"
@@ -215,7 +245,10 @@ def of(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obst
 
 
 def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
-    """As `of`, and an engaged brake says whom it waits for. That takes too long for each row of a list."""
+    """Yield the resource's obstacles, and add to each engaged brake's description how many holders it waits for.
+
+    Counting those holders is too slow to do for every row of a list, so lists use `of` instead.
+    """
     for each in of(state, resource, sweep_behind=sweep_behind):
         scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brake_scopes.FLEET}.get(each.kind)
         clause = "" if scope is None else brake_status.count_missing(state, scope).clause
@@ -223,61 +256,82 @@ def explained(state: State, resource: Resource, *, sweep_behind: bool) -> Iterat
 
 
 def held_back(state: State, resource: Resource, until_ms: int) -> Obstacle | None:
-    """The first obstacle that lasts beyond `until_ms`, or None."""
-    found = of(state, resource, sweep_behind=False)  # a preview ignores the sweep
-    return next((each for each in found if each.kind not in PASSING and not 0 < each.ends_ms <= until_ms), None)
+    """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
+    found = of(state, resource, sweep_behind=False)  # This is for previews, which ignore the sweep.
+    for obstacle in found:
+        ends_in_time = 0 < obstacle.ends_ms <= until_ms
+        if obstacle.kind not in PASSING and not ends_in_time:
+            return obstacle
+    return None
 
 
 def postponed_ms(state: State, resource: Resource, until_ms: int) -> int:
-    """The latest end among the imposed obstacles that end by `until_ms`; 0 if there is none."""
-    return max((each.until_ms for each in _imposed(state, resource) if each.until_ms <= until_ms), default=0)
+    """Return when the last of the resource's holds and stops ends, counting only those that end by `until_ms`.
+
+    Return 0 if there is none.
+    """
+    return max(
+        (each.until_ms for each in _find_external_obstacles(state, resource) if each.until_ms <= until_ms), default=0
+    )
 
 
-def _imposed(state: State, resource: Resource) -> Iterator[Obstacle]:
-    """The obstacles that do not follow from the resource's state: a keep, holds, stops, and a breaker."""
+def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
+    """Yield the obstacles that do not follow from the resource's own state: keeps, holds, stops, and an open
+    breaker.
+    """
     kept = state.kept.get(resource.key)
     if kept is not None:
         yield Obstacle(Wait.KEPT, f"{kept.holder} made it permanent: it is never cleaned")
     elif state.keeps.rows or state.blocked.rows:
-        yield from _remembered(state, resource)
+        yield from _find_keep_obstacles(state, resource)
     for hold in resource.holds:
-        yield _held(state, resource, hold)
-    yield from _stopped(state, resource)
+        yield _hold_obstacle(state, resource, hold)
+    yield from _find_stop_obstacles(state, resource)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
-        yield Obstacle(Wait.BREAKER, f"the breaker of handler {resource.cleanup.handler!r} is open: its attempts fail")
+        why = f"the breaker of handler {resource.cleanup.handler!r} is open, because its attempts keep failing"
+        yield Obstacle(Wait.BREAKER, why)
 
 
-def _held(state: State, resource: Resource, hold: Hold) -> Obstacle:
-    """A hold that ends by itself is an obstacle until the grace after it is over."""
-    name = f"hold {hold.id!r}{hold.actor and ' by '}{hold.actor}"
+def _hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
+    """Return the obstacle for a hold.
+
+    For a hold with an end time, the obstacle lasts until the following grace ends.
+    """
+    name = f"hold {hold.id!r} by {hold.actor}" if hold.actor else f"hold {hold.id!r}"
     reason = hold.reason or "no reason given"
-    if (until_ms := dict(resource.hold_ends).get(hold.id)) is None:
-        return Obstacle(Wait.HOLD, f"{name} forbids it: {reason}")
-    return Obstacle(
-        Wait.HOLD, f"{name} forbids it for a time: {reason}", resources.grace_ends_ms(state, resource, until_ms)
-    )
+    until_ms = dict(resource.hold_ends).get(hold.id)
+    if until_ms is None:
+        return Obstacle(Wait.HOLD, f"{name} prevents its cleanup: {reason}")
+    grace_ends_ms = resources.grace_ends_ms(state, resource, until_ms)
+    return Obstacle(Wait.HOLD, f"{name} prevents its cleanup for a set time: {reason}", grace_ends_ms)
 
 
-def _remembered(state: State, resource: Resource) -> Iterator[Obstacle]:
-    """The obstacles that follow from the memory of keeps. Some kept targets among others are none."""
-    unkeeps = resource.key in state.unkeepings.rows
-    if keeps.surrounds_keeps(state, resource) or (resource.key in state.blocked.rows and not unkeeps):
+def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
+    """Yield the obstacle, if any, that results from earlier keeps at or inside the resource's targets.
+
+    Kept targets are an obstacle only if all the remaining targets are kept. Otherwise the cleanup just skips them.
+    """
+    is_unkeeping = resource.key in state.unkeepings.rows
+    if keeps.surrounds_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
         why = "its target contains something that was kept"
         remedy = f"erase all of it with `{UNKEEP}`, or give it up with `resource forget`"
         yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
-    elif unkeeps:
-        yield Obstacle(Wait.SWEEP, "the keeps within its target are still being taken back")
+    elif is_unkeeping:
+        yield Obstacle(Wait.SWEEP, "the kept things inside its target are still being made temporary again")
     elif 0 < len(keeps.kept_targets(state, resource)) == len(resource.cleanups_left):
-        yield Obstacle(Wait.KEPT, f"its target was kept before, and only `{UNKEEP}` takes that back", advice=(UNKEEP,))
+        why = f"its target was kept before, and only `{UNKEEP}` makes it temporary again"
+        yield Obstacle(Wait.KEPT, why, advice=(UNKEEP,))
 
 
-def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
-    def until(ends_ms: int) -> int:
+def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
+    """Yield an obstacle, with its description and end time, for each stop that applies to this resource."""
+
+    def cap_at_brake_limit(ends_ms: int) -> int:
         return min(ends_ms, brakes.limit_ms(state, resource) or ends_ms)
 
     namespace = state.namespaces[resource.namespace]
     stops = stops_of(state, resource)
-    own = f"the brake of namespace {namespace.name!r}"
+    own_brake = f"the brake of namespace {namespace.name!r}"
     released = "was released, and holders may still come back"
     if state.cleanups_paused:
         reason = sentences.read_pause_reason(state.cleanups_pause_reason)
@@ -285,29 +339,34 @@ def _stopped(state: State, resource: Resource) -> Iterator[Obstacle]:
     if namespace.paused:
         yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
     if doubts.covers(state, resource):
-        yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT}; `status` shows the choices", advice=("status",))
+        yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT_MESSAGE}; `status` shows the choices", advice=("status",))
     elif Wait.RESTORED in stops:
         ends_ms = 0 if state.cleanups_paused else quarantine.until_ms(state, namespace.name)
-        why = "the cluster was restored, and waits for holders that the backup does not know"
+        why = "the cluster was restored, and waits for holders whose leases the backup may lack"
         yield Obstacle(Wait.RESTORED, why, ends_ms)
     if Wait.BRAKE in stops and namespace.brake_engaged:
         reason = sentences.read_brake_reason(namespace.brake_reason)
-        yield Obstacle(Wait.BRAKE, f"{own} is engaged: {reason}", until(brakes.ends_ms(state, namespace.name)))
-    elif Wait.BRAKE in stops:
-        yield Obstacle(Wait.BRAKE, f"{own} {released}", until(namespace.cleanups_not_before_ms))
-    if Wait.FLEET_BRAKE in stops and state.fleet is not None:
-        how = "is engaged: too many holders stopped renewing" if state.fleet.engaged else released
-        ends_ms = (
-            brakes.ends_ms(state, brake_scopes.FLEET) if state.fleet.engaged else state.fleet.cleanups_not_before_ms
+        yield Obstacle(
+            Wait.BRAKE, f"{own_brake} is engaged: {reason}", cap_at_brake_limit(brakes.ends_ms(state, namespace.name))
         )
-        yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", until(ends_ms))
+    elif Wait.BRAKE in stops:
+        yield Obstacle(Wait.BRAKE, f"{own_brake} {released}", cap_at_brake_limit(namespace.cleanups_not_before_ms))
+    if Wait.FLEET_BRAKE in stops and state.fleet is not None:
+        if state.fleet.engaged:
+            how = "is engaged: too many holders stopped renewing"
+            ends_ms = brakes.ends_ms(state, brake_scopes.FLEET)
+        else:
+            how = released
+            ends_ms = state.fleet.cleanups_not_before_ms
+        yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", cap_at_brake_limit(ends_ms))
     if resource.cleanup is not None and reused_roots.holds(state, resource):
         yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says how to go on", advice=("status",))
     if Wait.SWEEP in stops:
-        yield Obstacle(Wait.SWEEP, _RETIMING if namespace.name in state.retimings else _UNSWEPT)
+        yield Obstacle(Wait.SWEEP, _describe_sweep_stop(state, namespace))
 
 
-def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
+def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
+    """Yield the obstacles that follow from the resource's own state, such as its leases, its grace or its claim."""
     if resource.cleanup is None:
         yield Obstacle(Wait.NO_CLEANUP, "no cleanup is registered")
     if resource.ends is not None and resource.ends.relied_until_ms >= max(1, state.clock_ms):
@@ -315,53 +374,65 @@ def _own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
         yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
-            yield _leased(state, [state.leases[each] for each in resource.leases])
+            yield _lease_obstacle(state, [state.leases[each] for each in resource.leases])
             for silence in overdue.silences(state, resource):
                 yield Obstacle(Wait.SILENT, silence.told(state.clock_ms), silence.until_ms, (silence.advice,))
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
-            last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
-            why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
-            yield Obstacle(Wait.GRACE, "an operator ended its grace" if resource.grace_ended else why, resource.due_ms)
+            yield _grace_obstacle(state, resource)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:
-            yield _waiting(state, resource)
+            yield _retry_obstacle(state, resource)
         case ResourceState.CLAIMED:
-            made = resource.claim
-            assert made is not None, "a claimed resource has its claim"
-            finding = state.pending_verdicts.get(resource.key)
-            if finding is not None:
-                said = f"{finding.actor} said that it is {finding.verdict} ({finding.reason})"
-                yield Obstacle(Wait.FINISHED, f"{said}, which takes effect when the claim ends")
-            yield Obstacle(Wait.CLAIM, f"{made.executor} is cleaning it (attempt {made.attempt})", made.deadline_ms)
+            claim = resource.claim
+            assert claim is not None, "a claimed resource has its claim"
+            pending = state.pending_verdicts.get(resource.key)
+            if pending is not None:
+                verdict_text = f"{pending.actor} said that it is {pending.verdict} ({pending.reason})"
+                yield Obstacle(Wait.FINISHED, f"{verdict_text}, which takes effect when the claim ends")
+            yield Obstacle(Wait.CLAIM, f"{claim.executor} is cleaning it (attempt {claim.attempt})", claim.deadline_ms)
         case ResourceState.DEAD_LETTER:
-            awaits = resource.revival is Revival.AWAITED
-            then = "it is tried once more when its handler works" if awaits else "an operator has to decide"
-            yield Obstacle(Wait.DEAD_LETTER, f"its attempts are used up, {then}: {resource.last_error}")
+            awaits_handler = resource.revival is Revival.AWAITED
+            next_step = (
+                "it is tried once more when its handler works" if awaits_handler else "an operator has to decide"
+            )
+            yield Obstacle(Wait.DEAD_LETTER, f"its attempts are used up, {next_step}: {resource.last_error}")
         case _ if sweep_behind:
-            yield Obstacle(Wait.SWEEP, "leases that are over are still being swept")
+            yield Obstacle(Wait.SWEEP, "the cluster is still processing leases that have ended")
         case _:
             pass
 
 
-def _leased(state: State, leases: list[Lease]) -> Obstacle:
+def _grace_obstacle(state: State, resource: Resource) -> Obstacle:
+    """Return the obstacle for an orphan that has not fallen due yet."""
+    if resource.grace_ended:
+        return Obstacle(Wait.GRACE, "an operator ended its grace", resource.due_ms)
+    last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
+    why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
+    return Obstacle(Wait.GRACE, why, resource.due_ms)
+
+
+def _lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
+    """Return the obstacle for a live resource, which counts its leases by kind and lasts until the latest deadline."""
     counts = Counter(kinds.of(state, each) for each in leases)
     parts = []
-    if beating := counts.pop(HEARTBEAT, 0):
-        parts.append(f"{counted(beating, 'lease')}, until renewals stop")
+    if heartbeats := counts.pop(HEARTBEAT, 0):
+        parts.append(f"{counted(heartbeats, 'lease')}, until renewals stop")
     for kind, count in sorted(counts.items()):
-        parts.append(f"{counted(count, kind)}, until {'it ends' if count == 1 else 'they end'}")
+        ending = "it ends" if count == 1 else "they end"
+        parts.append(f"{counted(count, kind)}, until {ending}")
     last_ms = max(lease_deadline_ms(state, each) or 0 for each in leases)
     return Obstacle(Wait.LEASE, f"it is protected by {'; and by '.join(parts)}", last_ms)
 
 
-def _waiting(state: State, resource: Resource) -> Obstacle:
-    """Why the next attempt has to wait."""
+def _retry_obstacle(state: State, resource: Resource) -> Obstacle:
+    """Return the obstacle that explains why a due resource's next attempt is delayed."""
     answer = state.answers.get(resource.key)
     if answer is None:
         return Obstacle(
-            Wait.BACKOFF, f"its last attempt failed, the next one waits: {resource.last_error}", resource.due_ms
+            Wait.BACKOFF, f"its last attempt failed, so it waits for a retry: {resource.last_error}", resource.due_ms
         )
     if answer.is_locked:
-        why = f"{answer.because}; `{OVERRULE}` deletes it anyway, {IN_USE_RISK}"
-        return Obstacle(Wait.NOT_YET, why, resource.due_ms, (OVERRULE,))
-    detail = "accepted, and not done yet" if answer.kind is AnswerKind.ACCEPTED else "the backend asked to wait"
+        why = f"{answer.because}; `{CLEANUP_NOW_COMMAND}` deletes it anyway, {IN_USE_RISK}"
+        return Obstacle(Wait.NOT_YET, why, resource.due_ms, (CLEANUP_NOW_COMMAND,))
+    is_accepted = answer.kind is AnswerKind.ACCEPTED
+    detail = "accepted, and not done yet" if is_accepted else "the backend asked to wait"
     return Obstacle(Wait(answer.kind), f"{detail}: {answer.because}", resource.due_ms)

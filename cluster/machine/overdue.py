@@ -1,19 +1,21 @@
-"""Sessions whose heartbeats are overdue, and which live on because their holder has not shown an exit (I15, I18).
+"""Keeps a session alive while its heartbeats are overdue, as long as its holder is not known to have exited (I15, I18).
 
-A program may be stopped, be cut off, or be in a native call that stops its heartbeats. Two things postpone the expiry:
+A program may be suspended, cut off from the network, or in a native call that blocks its heartbeats. Two mechanisms
+postpone the expiry of its session:
 
-- While its stream is open, a node renews it. A proxy can keep the stream of a dead program open, so that ends after an
-  hour.
-- A session that has had a stream can show its exit, by that stream's close. Until it does, it outlives its TTL by its
-  namespace's silence wait.
+- *Renewal by stream*: while the session's gRPC stream is open, a node renews the session. A proxy can keep the stream
+  of a dead program open, so these renewals stop after an hour.
+- The *silence wait*: if a session has had a stream, the close of that stream shows that the program has exited.
+  Without such a close, the session outlives its TTL by the namespace's `silence_wait_ms`.
 
-Neither has any other effect of a heartbeat:
+Neither mechanism has any other effect of a heartbeat:
 
-- The brakes count the holder as silent. Otherwise a few streams that outlast a network cut would keep them off.
-- It clears no refusal: see `lockouts`.
-- Its holder is promised nothing, so an operator can end the wait at once.
+- The brakes still count the holder as silent. Otherwise a few streams that survive a network cut would keep the brakes
+  from engaging.
+- A recorded refusal of the holder is not cleared: see `lockouts`.
+- The extra time is not promised to the holder, so an operator can end the wait immediately.
 
-Only a session with leases has a silence wait. A session is overdue until its holder renews it, or until it ends.
+Only a session with leases has a silence wait. A session stays overdue until its holder renews it, or until it ends.
 """
 
 from collections.abc import Iterable
@@ -31,14 +33,16 @@ from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 POSTPONED_MS_MAX = 3_600_000
+"""The longest time by which an open stream can postpone a session's expiry without any heartbeat."""
 
 # -- Renewals by a stream ----------------------------------------------------------------------------------------------
 
 
 def due_in_ms(state: State, session: Session, clock_ms: int) -> int:
-    """How long its stream has nothing to do; 0 or less: it should renew the session now.
+    """Return the time until the session's open stream should renew the session. Zero or less means now.
 
-    A client renews thrice a TTL, so a heartbeat is overdue when half of the TTL is left.
+    A client renews three times per TTL, so a heartbeat is overdue once only half of the TTL is left. If the stream must
+    not renew the session at present, the result is half of the TTL, after which the caller checks again.
     """
     is_needed = session.id in state.leases_by_session or _is_idle(state, session)
     if not is_needed or session.deadline_ms >= _latest_deadline_ms(state, session):
@@ -47,17 +51,23 @@ def due_in_ms(state: State, session: Session, clock_ms: int) -> int:
 
 
 def _is_idle(state: State, session: Session) -> bool:
-    """Whether it had no leases when it was last heard. Its stream renews it, or a native call would look like a cut."""
+    """Return True if the session had no leases at its holder's last heartbeat.
+
+    An open stream renews an idle session too. Otherwise a holder in a long native call would seem to be cut off.
+    """
     if known := state.overdue.get(session.id):
         return known.is_idle
     return state.features.idle_holders and session.id not in state.leases_by_session
 
 
 def renew(state: State, session: Session) -> int:
-    """Renew the session if that is due: a heartbeat may have overtaken this renewal. Return the time left."""
+    """Renew a session on behalf of its open stream, and return the time until its deadline.
+
+    The session is left as it is if no renewal is due, because a heartbeat may have arrived in the meantime.
+    """
     if due_in_ms(state, session, state.clock_ms) > 0:
         return max(0, session.deadline_ms - state.clock_ms)
-    if _note(state, session):
+    if _mark_overdue(state, session):
         brakes.judge(state, session.namespace)
         brakes.judge_fleet(state, alarmed=True)
     deadline_ms = min(state.clock_ms + session.ttl_ms, _latest_deadline_ms(state, session))
@@ -66,11 +76,15 @@ def renew(state: State, session: Session) -> int:
 
 
 def _latest_deadline_ms(state: State, session: Session) -> int:
+    """Return the latest deadline that renewals by its stream can give the session."""
     return state.heard_ms(session) + session.ttl_ms + POSTPONED_MS_MAX
 
 
-def _note(state: State, session: Session) -> bool:
-    """Record that the session is overdue. Return whether that is news, which the brakes have yet to judge."""
+def _mark_overdue(state: State, session: Session) -> bool:
+    """Record that the session is overdue. Return True if the caller must evaluate the brakes.
+
+    That is needed only if the session was not overdue before, and is not idle.
+    """
     if session.id in state.overdue:
         return False
     is_idle = _is_idle(state, session)
@@ -78,7 +92,8 @@ def _note(state: State, session: Session) -> bool:
     state.overdue.put(session.id, record)
     if is_idle:
         return False
-    if (stream := state.streams.get(session.id)) and stream.verdict:
+    stream = state.streams.get(session.id)
+    if stream and stream.verdict:
         state.streams.put(session.id, replace(stream, verdict=None))
     brakes.note_silence(state, session)
     return True
@@ -88,46 +103,60 @@ def _note(state: State, session: Session) -> bool:
 
 
 def outlives(state: State, session: Session) -> bool:
-    """Call it in place of an expiry. If the session is waited for, its deadline becomes the end of that wait."""
-    if (deadline_ms := _waited_until_ms(state, session)) < state.clock_ms:
+    """Extend a session whose deadline has passed to the end of its silence wait, and return True.
+
+    Return False if the session has no silence wait or the wait is over. The caller must then expire the session.
+    """
+    deadline_ms = _silence_wait_end_ms(state, session)
+    if deadline_ms < state.clock_ms:
         return False
-    _note(state, session)
+    _mark_overdue(state, session)
     cuts.judge(state, session)
-    _move(state, session, deadline_ms)
+    _set_deadline(state, session, deadline_ms)
     return True
 
 
-def _waited_until_ms(state: State, session: Session) -> int:
-    """0: it is not waited for. The things of a refused holder get a hold instead, which alerts an operator at once."""
+def _silence_wait_end_ms(state: State, session: Session) -> int:
+    """Return when the session's silence wait ends, or 0 if the session gets no silence wait.
+
+    A refused holder gets no wait. Its resources get a hold instead, which alerts an operator immediately.
+    """
     if not (state.features.silence_waits and session.id in state.streams and session.id in state.leases_by_session):
         return 0
     if departures.is_closed(state, session) or lockouts.is_refused(state, session):
         return 0
-    if (restore := state.restores.get(state.incarnation)) and state.heard_ms(session) <= restore.clock_ms:
-        return 0  # the restore may have lost its exit, and has put its things in doubt
+    restore = state.restores.get(state.incarnation)
+    if restore and state.heard_ms(session) <= restore.clock_ms:
+        # The restore may have lost the holder's exit. The holder's resources are protected anyway: see `doubts`.
+        return 0
     return state.heard_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
 
 
 def reconsider(state: State, session_ids: Iterable[str]) -> None:
-    """Bring back the deadlines of these overdue sessions to one TTL, after which the sweep decides anew."""
-    for session in map(state.sessions.rows.__getitem__, session_ids):
-        _move(state, session, min(session.deadline_ms, state.clock_ms + session.ttl_ms))
+    """Cap the deadlines of these overdue sessions at one TTL from now. The sweep then recomputes each silence wait."""
+    for session_id in session_ids:
+        session = state.sessions.rows[session_id]
+        _set_deadline(state, session, min(session.deadline_ms, state.clock_ms + session.ttl_ms))
 
 
-def _move(state: State, session: Session, deadline_ms: int) -> None:
+def _set_deadline(state: State, session: Session, deadline_ms: int) -> None:
+    """Set the session's deadline, and schedule its expiry timer to match."""
     state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
     state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
 
 def promised_ms(state: State, session: Session) -> int:
-    """The deadline on which its holder may rely."""
+    """Return the deadline on which the session's holder may rely. An overdue session may actually last longer."""
     if state.features.silence_waits and (overdue := state.overdue.rows.get(session.id)):
         return max(state.clock_ms, overdue.heard_ms + session.ttl_ms, overdue.promised_ms)
     return session.deadline_ms
 
 
 def promise_left_ms(state: State, session_id: str) -> int:
-    """What the answer to a repeated request tells its holder. The sweep may not have reached the deadline yet."""
+    """Return the session's remaining time to report in the response to a repeated request.
+
+    The result is never negative, although the deadline may have passed before the sweep reaches the session.
+    """
     return max(0, promised_ms(state, state.sessions[session_id]) - state.clock_ms)
 
 
@@ -135,7 +164,7 @@ def promise_left_ms(state: State, session_id: str) -> int:
 
 
 class Spared(StrEnum):
-    """Why a session was not closed as silent. The API sends it as the metadata `because`."""
+    """The reason why a request to close a silent session was refused. The API sends it as the metadata `because`."""
 
     HEARD = "heard"
     REFUSED = "refused"
@@ -145,13 +174,17 @@ class Spared(StrEnum):
 
 
 def spare(holder: str, because: Spared, predicate: str) -> Refused:
-    """The refusal to close a session. `predicate` continues a sentence about its holder."""
+    """Return the refusal to close a session as silent. `predicate` completes the message "its holder NAME ..."."""
     metadata = (("because", because.value), ("holder", holder))
     return Refused(Reason.SESSION_NOT_SILENT, f"its holder {holder} {predicate}", "session_id", metadata=metadata)
 
 
 def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refused | None:
-    """Why the session may not be closed as silent, or None. `api/silent_sessions.py` has looked for open streams."""
+    """Return a refusal if the session may not be closed as silent, and otherwise None.
+
+    The holder's last renewal must have been at `since_ms`, and more than a TTL ago. Open streams are not checked here,
+    because `api/silent_sessions.py` has already checked for them.
+    """
     heard_ms = state.heard_ms(session)
     is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
     if is_within_ttl or heard_ms != since_ms:
@@ -161,60 +194,74 @@ def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refus
     return None
 
 
-# -- Who is waited for -------------------------------------------------------------------------------------------------
+# -- Listing silent sessions -------------------------------------------------------------------------------------------
 
 
 class Silence(NamedTuple):
-    """An overdue session whose own TTL has passed."""
+    """A session whose TTL has passed without a heartbeat, and for whose holder the cluster is still waiting."""
 
     heard_ms: int
+    """When the holder last renewed the session."""
     namespace: str
     holder: str
     session_id: str
     until_ms: int
+    """When the silence wait ends."""
     has_stream: bool
-    """Its stream still renews it, as during a native call. That can outlast `until_ms`."""
+    """True if an open stream still renews the session, as during a native call. That can last beyond `until_ms`."""
 
     @property
     def advice(self) -> str:
+        """The command with which an operator can end the wait."""
         return f"{CLOSE_IF_SILENT} -n {self.namespace} {self.session_id}"
 
     def told(self, clock_ms: int) -> str:
+        """Return a message that says how long the holder has been silent, and how an operator can end the wait."""
         silent = f"{self.holder} has been silent for {format_remaining(clock_ms - self.heard_ms)}"
         return f"{silent}, and may be stopped or cut off; `{self.advice}` ends the wait; {CLOSE_IF_SILENT_RISK}"
 
 
 def silence_of(state: State, session_id: str) -> Silence | None:
-    """None unless the session is waited for, and would have expired by now otherwise."""
+    """Return the session's `Silence` if its TTL has passed and the cluster is waiting for it, and otherwise None."""
     if session_id not in state.overdue.rows:
         return None
     session = state.sessions[session_id]
     heard_ms = state.heard_ms(session)
-    until_ms = _waited_until_ms(state, session)
+    until_ms = _silence_wait_end_ms(state, session)
     is_waiting = session_id in state.leases_by_session and session.deadline_ms > state.clock_ms + session.ttl_ms
     if state.features.silence_waits and is_waiting and lockouts.is_refused(state, session):
-        until_ms = session.deadline_ms  # a refusal does not end a wait that has begun
+        until_ms = session.deadline_ms  # A refused call does not end a silence wait that has already begun.
     if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None
-    has_stream = until_ms != session.deadline_ms <= state.clock_ms + session.ttl_ms
+    # A renewal by a stream sets the deadline at most one TTL ahead, whereas the silence wait sets it to `until_ms`.
+    has_stream = session.deadline_ms != until_ms and session.deadline_ms <= state.clock_ms + session.ttl_ms
     ends_ms = max(until_ms, session.deadline_ms)
     return Silence(heard_ms, session.namespace, session.holder, session_id, ends_ms, has_stream)
 
 
 def silences(state: State, resource: Resource | None = None) -> list[Silence]:
-    """The earliest first. Without a resource, it reads every overdue session."""
-    session_ids = state.overdue if resource is None else {state.leases[each].session_id for each in resource.leases}
-    return sorted(filter(None, (silence_of(state, each) for each in session_ids)))
+    """Return the silent sessions that have a lease on `resource`, the longest silent first.
+
+    Without a resource, return all silent sessions, which reads every overdue session.
+    """
+    session_ids: Iterable[str] = state.overdue
+    if resource is not None:
+        session_ids = {state.leases[each].session_id for each in resource.leases}
+    found = (silence_of(state, each) for each in session_ids)
+    return sorted(filter(None, found))
 
 
 def by_machine(silences: Iterable[Silence]) -> list[list[Silence]]:
-    """Group sorted sessions that went silent together, and whose holders end in the same `@host`. It is only shown."""
+    """Group the sessions that went silent at about the same time, and whose holder names end in the same `@host`.
+
+    `silences` must be sorted by time. The groups are only for display.
+    """
     groups: list[list[Silence]] = []
-    latest: dict[str, list[Silence]] = {}
+    latest_group: dict[str, list[Silence]] = {}
     for each in silences:
         host = each.holder.rpartition("@")[2]
-        if host not in latest or each.heard_ms > latest[host][0].heard_ms + departures.ON_TIME_MS_MAX:
-            latest[host] = []
-            groups.append(latest[host])
-        latest[host].append(each)
+        if host not in latest_group or each.heard_ms > latest_group[host][0].heard_ms + departures.ON_TIME_MS_MAX:
+            latest_group[host] = []
+            groups.append(latest_group[host])
+        latest_group[host].append(each)
     return groups

@@ -1,10 +1,11 @@
-"""The wait after a restore, for holders whose leases the backup may lack (I9).
+"""The quarantine: the wait after a restore, in which holders can re-register leases that the backup lacks (I9).
 
-- It counts from the first resume: before that, holders may not know that the cluster is back.
-- Every namespace waits for the cluster's longest heartbeat TTL, and for every open claim. A namespace with a longer
-  timer or ticket waits for that, unless an operator ends its wait.
-- It covers more than the restored orphans. A lease that the state lacks may be on a resource that has other holders,
-  or on a target that a later resource names. Only a name that was drawn after the restore cannot have had one.
+- The wait starts when an operator first resumes cleanups. Before that, holders may not know that the cluster is back.
+- Every namespace waits for the cluster's longest heartbeat TTL, and for every open claim. A namespace that has a longer
+  timer or ticket waits for that instead, unless an operator ends its wait.
+- The wait covers more than the restored orphans. A lost lease may be on a resource that has other holders, or on a
+  target that a later resource names. Only a resource whose random name was generated after the restore is exempt,
+  because it cannot have had such a lease.
 - A second restore does not shorten an unfinished wait.
 """
 
@@ -21,23 +22,30 @@ from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession, O
 from garbagetruck.cluster.machine.state import State
 
 RETURN_MS = 60_000
-"""An operator cannot cut a wait below this, because running programs need a moment to come back."""
+"""The shortest time to which an operator can cut a wait, because running programs need a moment to reconnect."""
 RECENT_MS = 30 * DAY_MS
-"""So long after a restore, a ticket that it has lost could still be valid."""
+"""How long a restore counts as recent. A ticket that the restore has lost could stay valid for this long."""
 CLUSTER = ""
-"""In place of a namespace: what concerns all of them."""
+"""The value that replaces a namespace's name for a wait or a TTL that applies to all namespaces."""
 
 Ttl = tuple[str, int]
-"""A TTL, with the namespace that has to wait for it."""
+"""(namespace, TTL in ms): a TTL for which that namespace has to wait after a restore."""
 
 
 def begin(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
-    """`left_out`: the TTLs among the entries that were not restored."""
+    """Set the waits that follow a restore: one for the cluster, and one for each namespace that has to wait longer.
+
+    `claims` are the claims that were open in the backup. `left_out` has the TTLs from the log entries that were not
+    restored.
+    """
     claimed = ((CLUSTER, each.deadline_ms - state.clock_ms) for each in claims)
-    pending = [(name, _wait(state, name)) for name in (CLUSTER, *state.namespace_waits)]
-    unfinished = ((name, wait.wait_ms) for name, wait in pending if wait and _left_ms(state, wait) is not None)
+    earlier_waits = [(name, _find_wait(state, name)) for name in (CLUSTER, *state.namespace_waits)]
+    unfinished = (
+        (name, wait.wait_ms) for name, wait in earlier_waits if wait and _remaining_ms(state, wait) is not None
+    )
     waits = longest(chain(ttls_in(state), left_out, claimed, unfinished))
-    state.quarantine = Quarantine(waits.get(CLUSTER, 0) if state.features.namespace_waits else longest_ms(waits))
+    cluster_wait_ms = waits.get(CLUSTER, 0) if state.features.namespace_waits else longest_ms(waits)
+    state.quarantine = Quarantine(cluster_wait_ms)
     for name in list(state.namespace_waits):
         state.namespace_waits.pop(name)
     for name, wait_ms in sorted(waits.items()):
@@ -46,6 +54,9 @@ def begin(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> Non
 
 
 def note_resume(state: State) -> None:
+    """Start the countdown of all waits, if this is the first time since the restore that an operator resumes
+    cleanups.
+    """
     if state.quarantine is not None and state.quarantine.until_ms is None:
         state.quarantine = replace(state.quarantine, until_ms=state.passed_ms(state.quarantine.wait_ms))
         for each in list(state.namespace_waits.values()):
@@ -53,57 +64,78 @@ def note_resume(state: State) -> None:
 
 
 def end_early(state: State, namespace: str) -> None:
-    """Cut a namespace's wait down to that of the cluster, and to `RETURN_MS` after the resume. End its doubt."""
+    """Shorten a namespace's wait to that of the cluster or to `RETURN_MS` after the resume, whichever is shorter.
+
+    This also ends the doubt about the namespace's restored resources: see `doubts`.
+    """
     doubts.end(state, namespace)
     cluster = state.quarantine
     assert cluster is not None, "a namespace waits only after a restore"
     wait_ms = min(cluster.wait_ms, RETURN_MS)
-    until_ms = None if cluster.until_ms is None else cluster.until_ms - cluster.wait_ms + wait_ms
+    until_ms = None
+    if cluster.until_ms is not None:
+        resumed_ms = cluster.until_ms - cluster.wait_ms
+        until_ms = resumed_ms + wait_ms
     state.namespace_waits.put(namespace, NamespaceWait(namespace, wait_ms, until_ms))
 
 
-# -- Questions ---------------------------------------------------------------------------------------------------------
+# -- Queries -----------------------------------------------------------------------------------------------------------
 
 
 def left_ms(state: State, namespace: str = CLUSTER) -> int | None:
-    """The remaining wait, or None if there is none. Before an operator has resumed, the whole wait."""
-    return None if state.quarantine is None else _left_ms(state, _wait(state, namespace))
+    """Return the remaining time of the namespace's wait after a restore, or None if it is not waiting.
+
+    Until an operator resumes cleanups, the whole wait remains.
+    """
+    return None if state.quarantine is None else _remaining_ms(state, _find_wait(state, namespace))
 
 
 def holds(state: State, resource: Resource) -> bool:
+    """Return True if this resource's cleanup has to wait because its namespace is still waiting after a restore."""
     return resource.drawn_in != state.incarnation and left_ms(state, resource.namespace) is not None
 
 
 def may_end_early(state: State, namespace: str) -> bool:
-    """Whether `end_early` would change anything."""
+    """Return True if `end_early` would shorten this namespace's wait, or end the doubt about its resources."""
     if namespace in state.doubts:
         return True
-    wait = _wait(state, namespace)
+    wait = _find_wait(state, namespace)
     cluster = state.quarantine
-    if wait is None or cluster is None or _left_ms(state, wait) is None:
+    if wait is None or cluster is None or _remaining_ms(state, wait) is None:
         return False
     return wait.wait_ms > min(cluster.wait_ms, RETURN_MS)
 
 
 def until_ms(state: State, namespace: str) -> int:
-    """When the wait ends, or has ended; 0 before an operator has resumed, and without a restore."""
-    wait = _wait(state, namespace)
-    return (wait and wait.until_ms) or 0
+    """Return the cluster time at which the namespace's wait ends, or has ended.
+
+    Return 0 if the cluster was never restored, or if no operator has resumed cleanups since the restore.
+    """
+    wait = _find_wait(state, namespace)
+    if wait is None or wait.until_ms is None:
+        return 0
+    return wait.until_ms
 
 
 def is_recent(state: State) -> bool:
-    """Whether the latest restore is so recent that what it has lost may still be asked for."""
+    """Return True if the latest restore is so recent that clients may still refer to leases or keeps that it has
+    lost.
+    """
     restore = state.restores.rows.get(state.incarnation)
     return restore is not None and state.clock_ms <= restore.clock_ms + RECENT_MS
 
 
-def _wait(state: State, namespace: str) -> Quarantine | NamespaceWait | None:
+def _find_wait(state: State, namespace: str) -> Quarantine | NamespaceWait | None:
+    """Return the namespace's own wait if it has one, and otherwise the cluster's wait."""
     return state.namespace_waits.rows.get(namespace) or state.quarantine
 
 
-def _left_ms(state: State, wait: Quarantine | NamespaceWait | None) -> int | None:
-    if wait is None or wait.until_ms is None:
-        return None if wait is None else wait.wait_ms
+def _remaining_ms(state: State, wait: Quarantine | NamespaceWait | None) -> int | None:
+    """Return the remaining time of `wait`, or None if there is no wait or it is over."""
+    if wait is None:
+        return None
+    if wait.until_ms is None:
+        return wait.wait_ms
     return wait.until_ms - state.clock_ms if wait.until_ms > state.clock_ms else None
 
 
@@ -111,27 +143,33 @@ def _left_ms(state: State, wait: Quarantine | NamespaceWait | None) -> int | Non
 
 
 def ttls_in(state: State) -> Iterator[Ttl]:
-    """Those of leases and sessions. Ended ones count for one more TTL: their holders may not know yet."""
+    """Yield the TTL of every lease and session in the state.
+
+    An ended lease or session is included for one more TTL, because its holder may not have noticed the end yet.
+    """
     ended = chain(state.ended_sessions.values(), state.draining.values())
     yield from ((CLUSTER, each.ttl_ms) for each in state.sessions.values())
     yield from ((CLUSTER, each.ttl_ms) for each in ended if each.ended_ms + each.ttl_ms >= state.clock_ms)
     recent = (each for each in state.ended_leases.values() if each.ended_ms + each.ttl_ms >= state.clock_ms)
     leases: Iterable[Lease | EndedLease] = chain(state.leases.values(), recent)
     for each in leases:
-        yield _ttl(each, each.kind or kinds.if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id)))
+        kind = each.kind or kinds.if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id))
+        yield _ttl_with_namespace(each, kind)
 
 
 def ttls_asked(operations: Iterable[Operation]) -> Iterator[Ttl]:
+    """Yield the TTL that each acquire, lease renewal or new session among these operations requests."""
     for each in operations:
         if isinstance(each, AcquireLease):
-            yield _ttl(each, kinds.if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed))
+            yield _ttl_with_namespace(each, kinds.if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed))
         elif isinstance(each, RenewLeases):
-            yield _ttl(each, kinds.if_renewed("", each.ttl_ms, is_promised=False))
+            yield _ttl_with_namespace(each, kinds.if_renewed("", each.ttl_ms, is_promised=False))
         elif isinstance(each, OpenSession):
             yield CLUSTER, each.ttl_ms
 
 
 def longest(ttls: Iterable[Ttl]) -> dict[str, int]:
+    """Return the longest TTL for each namespace."""
     found: dict[str, int] = {}
     for name, ttl_ms in ttls:
         if ttl_ms > found.get(name, 0):
@@ -140,8 +178,11 @@ def longest(ttls: Iterable[Ttl]) -> dict[str, int]:
 
 
 def longest_ms(waits: dict[str, int]) -> int:
+    """Return the longest of the namespaces' waits, or 0 if there are none."""
     return max(waits.values(), default=0)
 
 
-def _ttl(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:
-    return CLUSTER if kind is HEARTBEAT else lease.namespace, lease.ttl_ms
+def _ttl_with_namespace(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:
+    """Return the lease's TTL with the namespace that must wait for it. All namespaces wait for a heartbeat lease."""
+    namespace = CLUSTER if kind is HEARTBEAT else lease.namespace
+    return namespace, lease.ttl_ms

@@ -1,7 +1,8 @@
-"""Reading the state. Pure: nothing here changes anything that a digest or an outcome can see.
+"""Read-only queries on the replicated state. Nothing here has an effect on a digest or an outcome.
 
-Lists are in order of creation and resume after a number (`after`: the token or generation of the last item seen).
-`clock_ms` is the cluster time to count remaining times from; it may be ahead of the state's own.
+Lists are in order of creation, and are paginated with `after`: the token or generation of the last item already seen.
+A `clock_ms` parameter is the cluster time from which remaining times are computed. It may be ahead of the state's own
+clock.
 """
 
 import heapq
@@ -88,7 +89,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class LeaseFilter:
-    """Empty fields match everything. Labels must all be there."""
+    """The criteria for listing a namespace's leases.
+
+    An empty field matches every lease, and all `labels` must match.
+    """
 
     namespace: str
     resource: str = ""
@@ -107,14 +111,21 @@ class ResourceFilter:
 
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
+    """One page of a paginated list."""
+
     items: tuple[T, ...]
-    """May be fewer than asked for, even none, before the end: one call looks at a bounded number of rows."""
+    """The items on this page.
+
+    Even before the last page there may be few or none, because each call scans limited rows.
+    """
     next_after: int
-    """0 at the end of the list."""
+    """The value of `after` with which to request the next page, or 0 if this is the last page."""
 
 
 @dataclass(frozen=True, slots=True)
 class NamespaceUsage:
+    """The current counts of one namespace's leases, sessions, resources and holders."""
+
     leases: int
     sessions: int
     resources: int
@@ -125,28 +136,35 @@ class NamespaceUsage:
     dead_letters: int
     brake_missing_holders: int
     refused_keeps: int = 0
+    """How many resources without a lease have the hold `KEEP_REFUSED_HOLD`."""
     refused_leases: int = 0
-    """The parts of the next that have `KEEP_REFUSED_HOLD` and `REFUSED_HOLD`. A resource can be in both."""
+    """How many resources without a lease have the hold `REFUSED_HOLD`."""
     refused_holds: int = 0
-    """Resources without a lease that are held because their holder was refused."""
+    """How many resources without a lease have a hold because their holder was refused.
+
+    A resource that is in both `refused_keeps` and `refused_leases` counts once.
+    """
     keeps: int = 0
     contains_kept: int = 0
-    """Orphans that are not cleaned because a target contains something kept."""
+    """How many orphans are not cleaned because one of their targets contains something that is kept."""
 
 
 class HolderView(NamedTuple):
-    """What one holder has. The times come from its `HOLDER_SAMPLE_MAX` oldest leases."""
+    """A summary of one holder's leases. The times are computed from its `HOLDER_SAMPLE_MAX` oldest leases."""
 
     name: str
     leases: int
     silent_ms: int
     remaining_ms: int
     is_silent: bool
-    """Two thirds of a heartbeat's TTL have passed. Clients renew three times in one."""
+    """True if the holder has stopped renewing: two thirds of a heartbeat lease's TTL have passed without a renewal.
+
+    Clients normally renew three times per TTL.
+    """
 
 
 class Holdings(NamedTuple):
-    """Counts over all namespaces."""
+    """The counts of leases, sessions and resources, summed over all namespaces."""
 
     leases: int = 0
     sessions: int = 0
@@ -159,6 +177,8 @@ class Holdings(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Summary:
+    """The cluster-wide counts of leases, resources and cleanups that `status` reports."""
+
     leases: int
     sessions: int
     resources: int
@@ -169,29 +189,30 @@ class Summary:
     paused: bool
     braked: tuple[str, ...]
     postponed: int
-    """Due cleanups whose handler answered "not yet"."""
+    """How many due cleanups are waiting because their handler responded "not yet"."""
     postponed_long: int
-    """Those among them that have waited for more than `LONG_MS`, to the hour."""
+    """How many of the `postponed` cleanups have waited for more than `LONG_MS`, to a precision of one hour."""
     accepted: int
-    """Deletes that a backend accepted and has not finished."""
+    """How many delete requests a backend has accepted, but not finished yet."""
     goes_on: int
-    """How many are partly done."""
+    """How many cleanups have deleted part of their target, and will continue."""
     deleted: int
-    """The sum of `Cleaned` over all namespaces, as is `already_gone`."""
+    """The sum of `Cleaned.deleted` over all namespaces."""
     already_gone: int
+    """The sum of `Cleaned.already_gone` over all namespaces."""
     held: int = 0
-    """Resources that have a hold and no lease."""
+    """How many resources have a hold and no lease."""
     held_refused: int = 0
-    """Those among them that are held because their holder was refused."""
+    """How many of the `held` resources have their hold because access control refused their holder."""
     kept: int = 0
-    """The sum of `Cleaned.kept`."""
+    """How many cleanups deleted nothing because of a keep, over all namespaces."""
     trashed: int = 0
     contains_kept: int = 0
-    """As in `NamespaceUsage`."""
+    """How many orphans are not cleaned because one of their targets contains something that is kept."""
 
 
 class EventsGone(Exception):
-    """The ring no longer holds what was asked for."""
+    """Raised when requested events have already been dropped from the ring buffer of recent events."""
 
     def __init__(self, oldest_index: int) -> None:
         super().__init__(f"events before index {oldest_index} are gone")
@@ -201,17 +222,22 @@ class EventsGone(Exception):
 # -- Pages -------------------------------------------------------------------------------------------------------------
 
 HOLDER_SAMPLE_MAX = 8
+"""How many of a holder's leases are read to compute its `HolderView`."""
 SCANNED_ROWS_MAX = 2_000
-"""Rows that one call scans, so that a list with few matches does not block the loop."""
+"""The most rows that one call scans, so that a list with few matches does not block the event loop."""
 PARTS_PER_ROW = 4
-"""A search counts this many leases and labels as one more row."""
+"""How many leases and labels count as one more row towards `SCANNED_ROWS_MAX` in a search."""
 LEASES_LISTED_MAX = 3
+"""The most leases that are shown with each resource in a list."""
 
 K = TypeVar("K")
 
 
-def page_of(candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None], after: int, limit: int) -> Page[T]:
-    """The next `limit` candidates that `view` accepts, from at most `SCANNED_ROWS_MAX`."""
+def build_page(candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None], after: int, limit: int) -> Page[T]:
+    """Return a page of up to `limit` items, built from at most `SCANNED_ROWS_MAX` candidates.
+
+    Each candidate is a (position, value) pair. `view` converts a value to an item, or returns None to skip it.
+    """
     items: list[T] = []
     last = after
     for scanned, (number, key) in enumerate(candidates):
@@ -227,79 +253,84 @@ def page_of(candidates: Iterable[tuple[int, K]], view: Callable[[K], T | None], 
 
 
 def fold(text: str) -> str:
-    """The form in which a search compares text: without differences of case and of Unicode form."""
+    """Return `text` normalised for searching, so that case and Unicode form make no difference."""
     return text.lower() if text.isascii() else unicodedata.normalize("NFKC", text).casefold()
 
 
 def in_turn(lists: Iterable[Iterator[K]]) -> Iterator[K]:
-    """Interleave the lists round-robin until all are exhausted."""
-    waiting = list(lists)
-    while waiting:
-        still = []
-        for items in waiting:
+    """Yield one item from each iterator in turn, until all of them are exhausted."""
+    active = list(lists)
+    while active:
+        still_active = []
+        for items in active:
             for item in items:
                 yield item
-                still.append(items)
+                still_active.append(items)
                 break
-        waiting = still
+        active = still_active
 
 
 # -- The order of claims -----------------------------------------------------------------------------------------------
-# `obstacles` decides what may be claimed; these functions put it in a fair order. Their cost depends on the number of
-# namespaces and of results, never on the backlog.
+# `obstacles` decides which cleanups may be claimed, and these functions put those cleanups in a fair order. The cost
+# depends on the number of namespaces and of results, never on the size of the backlog.
 
 
 def _claimable_namespaces(state: State) -> Iterator[str]:
-    """The namespaces that have something ready that no pause and no brake holds."""
+    """Iterate over the namespaces that have a ready cleanup which no pause, brake or other stop blocks."""
     if sweep.blocks_all(state):
         return iter(())
     return (name for name in state.ready.namespaces() if obstacles.open_queues(state, name))
 
 
-def _longest_due_first(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
+def _merge_by_due_time(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
+    """Merge the claimable cleanups from these queues of a namespace into one iterator, the earliest due first."""
     waiting = (obstacles.unstopped(state, name, each, host) for each in queues)
     return iter(heapq.merge(*waiting, key=lambda each: each.due_ms))
 
 
 # -- Stories -----------------------------------------------------------------------------------------------------------
-# What `explain` shows. A story scans the remembered ended leases and events once; both are bounded.
+# A story is what `explain` shows about a resource. Building one scans the ended leases and the events once, and both
+# have a bounded size.
 
 LEASES_MAX = 50
-"""A story shows this many of the latest active leases, and as many ended ones."""
+"""The most active leases, and the most ended leases, that `explain` shows. The latest ones are chosen."""
 EVENTS_MAX = 200
-"""A story shows this many of the latest events."""
+"""The most events that `explain` shows for a resource. The latest ones are chosen."""
 
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """What is known of one generation of a name."""
+    """Everything that the state records about one generation of a resource. `explain` shows this."""
 
     record: Resource | Tombstone | None
-    """None: no record is left, and `events` say why."""
+    """The resource, or its tombstone if it has been cleaned. None if neither is left; `events` may then show why."""
     leases: tuple[LeaseView, ...]
     ended_leases: tuple[LeaseView, ...]
     obstacles: tuple[Obstacle, ...]
     events: tuple[Event, ...]
     embargo_until_ms: int = 0
-    """Until when name and target are under embargo; 0: they are not."""
+    """When the embargo on the resource's name and target ends, or 0 if there is no embargo."""
     kept_by: str = ""
-    """The holder that made it permanent, while it is still leased or held."""
+    """The holder that made the resource permanent. Set only while the resource still has a lease or a hold."""
     answer: HandlerAnswer | None = None
-    """The latest answer about a target that is neither gone nor failed."""
+    """The handler's latest response, if the cleanup has neither finished nor failed."""
     kept_ms: int | None = None
-    """When the name was kept, if the cluster remembers that."""
+    """When the resource's name was kept, or None if the cluster remembers no keep of that name."""
     kept_targets: tuple[str, ...] = ()
-    """The targets that its cleanups will pass over."""
+    """The targets that the resource's cleanups will skip, because they are kept."""
 
 
-def _events_of(state: State, namespace: str, name: str, record: Resource | Tombstone | None) -> tuple[Event, ...]:
-    """The remembered events of this generation, by rising index."""
+def _find_resource_events(
+    state: State, namespace: str, name: str, record: Resource | Tombstone | None
+) -> tuple[Event, ...]:
+    """Return the latest stored events of the resource's current generation, oldest first."""
     chronicle = state.chronicles.get((namespace, name))
     found = {event.index: event for event in chronicle.events} if chronicle is not None else {}
     for event in state.events:
         if event.resource == name and event.namespace == namespace:
-            if record is not None and event.token == record.generation and event.type is EventType.LEASE_ACQUIRED:
-                found.clear()  # earlier events belong to an earlier generation
+            has_first_token = record is not None and event.token == record.generation
+            if has_first_token and event.type is EventType.LEASE_ACQUIRED:
+                found.clear()  # This acquire created the resource, so earlier events belong to an earlier generation.
             found[event.index] = event
     return tuple(found[index] for index in sorted(found)[-EVENTS_MAX:])
 
@@ -310,7 +341,7 @@ CLEANUP_STATES = (ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_L
 
 
 class Queries:
-    """The reading half of a machine."""
+    """The read-only methods of `Machine`."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -337,7 +368,7 @@ class Queries:
 
     @property
     def incarnation_id(self) -> str:
-        """The incarnation's random id; empty until it is needed."""
+        """The random id of the cluster's current incarnation, or "" until a leader has generated one."""
         return self._state.incarnation_id
 
     @property
@@ -350,60 +381,66 @@ class Queries:
 
     @property
     def feature_level(self) -> int:
-        """What the cluster uses: the lowest level of its members, and no less than what was ever used."""
+        """The feature level that all members can read: the lowest of their levels, but never below a level already
+        used.
+        """
         return features.cluster_level(self._state.members.values(), self._state.level_used)
 
     @property
     def features(self) -> Features:
-        """What operations do by now. The members may be able to read more."""
+        """The features that are in effect for operations. The members may already be able to read a higher level."""
         return self._state.features
 
     @property
     def readable(self) -> Features:
-        """What all members can read: the features of `feature_level`."""
+        """The features that all members can read, which are those of `feature_level`."""
         return features.at(self.feature_level)
 
     @property
     def level_used(self) -> int:
-        """The feature level whose effects operations have by now: see `AdoptLevel`."""
+        """The feature level that is in effect for operations: see `AdoptLevel`."""
         return self._state.level_used
 
     def time_of_day(self, at_ms: int) -> int:
-        """A moment of cluster time in milliseconds since 1970; 0: not known. No lease depends on it.
+        """Convert a cluster time to Unix time in ms, or return 0 if it is unknown. No lease depends on the result.
 
-        For a past moment every later state gives the same answer, or 0. `cleanup/root_watch.py` relies on that.
+        For a moment in the past, every later state returns the same value, or 0. `cleanup/root_watch.py` relies on
+        that.
         """
         return time_of_moment(self._state, at_ms)
 
     def time_of_event(self, event: Event) -> int:
-        """When it happened, in milliseconds since 1970; 0: not known. For people only."""
+        """Return the Unix time in ms at which the event happened, or 0 if it is unknown. Use this only for display."""
         return time_of_event(self._state, event)
 
     def time_of_day_to_log(self, at_ms: int, unix_ms: int) -> int:
-        """The `unix_ms` that a batch with this stamp must carry; 0 if the state can derive it."""
+        """Return the `unix_ms` that a batch with the timestamp `at_ms` must carry, or 0 if the state can derive it."""
         return unix_ms if needs_time_of_day(self._state, at_ms, unix_ms) else 0
 
     def voters(self) -> frozenset[str]:
-        """The members whose digests count towards a majority. Leaving members do, and learners do not."""
+        """Return the ids of the members whose digests count towards a majority: all members except learners."""
         return frozenset(each.id for each in self._state.members.values() if each.role is not MemberRole.LEARNER)
 
     def not_enabled(self, operations: Sequence[Operation]) -> Refused | None:
-        """Why the cluster does not accept one of these operations yet, or None.
+        """Return a refusal if one of these operations needs a feature level that the cluster lacks, and otherwise None.
 
-        Ask before they enter the log: a member below their level stops at the entry.
+        Call this before the operations enter the log, because a member with a lower level would stop at their entry.
         """
         if features.format_of(operations) == features.LEVEL_OLDEST:
             return None
         members = tuple(self._state.members.values())
         used = self._state.level_used
-        return next((why for each in operations if (why := features.not_enabled(members, used, each))), None)
+        for operation in operations:
+            if refusal := features.not_enabled(members, used, operation):
+                return refusal
+        return None
 
     def digest_notes(self) -> tuple[DigestNote, ...]:
-        """The digests that leaders noted last, by rising index."""
+        """Return the latest state digests that leaders have published for comparison, oldest first."""
         return tuple(self._state.digest_notes.values())
 
     def open_difference(self) -> DigestNote | None:
-        """The latest digest that some node contradicts, until an operator resumes cleanups."""
+        """Return the latest digest note on which nodes disagree, or None. Resuming cleanups clears the mismatch."""
         return membership.open_difference(self._state)
 
     @property
@@ -420,77 +457,96 @@ class Queries:
 
     @property
     def stories_ms_max(self) -> int:
-        """How long ended things are remembered; 0: no bound by age is set."""
+        """How long the records of ended leases, sessions and cleanups are kept, or 0 if no maximum age is set."""
         return self._state.stories_ms_max
 
     @property
     def fleet_brake(self) -> FleetBrake | None:
-        """None until every member can read it."""
+        """The settings and state of the fleet's brake, or None until every member is new enough to support it."""
         return self._state.fleet
 
     @property
     def fleet_brake_ends_ms(self) -> int:
-        """When the fleet's engaged brake ends by itself; 0: never."""
+        """When the fleet's brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
         return brakes.ends_ms(self._state, brake_scopes.FLEET)
 
     def brake_ends_ms(self, namespace: Namespace) -> int:
-        """When a namespace's engaged brake ends by itself; 0: never."""
+        """Return when the namespace's brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
         return brakes.ends_ms(self._state, namespace.name)
 
     @property
     def fleet_missing_holders(self) -> int:
-        """How many holders the engaged brake of the fleet waits for."""
+        """How many missing holders the fleet's brake is waiting for."""
         return len(self._state.fleet_missing)
 
     def missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
-        """Whom a namespace's engaged brake waits for, or without a name the fleet's. It reads each of them."""
+        """Count the silent and the exited holders that a namespace's brake is waiting for, or by default the fleet's.
+
+        This reads every missing holder.
+        """
         return brake_status.count_missing(self._state, namespace)
 
     def brake_needs_operator(self, scope: str) -> bool:
-        """See `brake_status.needs_operator`. The fleet's scope is empty."""
+        """Return True if this brake is engaged, and its holders may be unable to reach the cluster.
+
+        `scope` is the name of a namespace, or "" for the fleet's brake.
+        """
         return brake_status.needs_operator(self._state, scope)
 
     def missing_since_ms(self, scope: str) -> int:
-        """When the holders went missing for which this brake is engaged. 0: it is not engaged."""
+        """Return when the holders that caused this brake to engage went missing, or 0 if the brake is not engaged."""
         review = scale_ins.review_of(self._state, scope)
         return 0 if review is None else review.began_ms
 
     def scaled_in(self, scope: str) -> tuple[str, ...]:
-        """The namespaces in which this brake holds only the things of its missing holders."""
+        """Return the namespaces in which this brake holds back only the missing holders' resources: see `scale_ins`."""
         review = self._state.brake_reviews.get(scope)
         return () if review is None else review.scaled_in
 
     def cut_off_holders(self) -> dict[str, int]:
-        """See `brake_status.count_cut_off`, which comes first, and `silent_together`."""
+        """Return how many holders seem to be cut off from the cluster, by namespace, and under "" for the whole fleet.
+
+        The count from an engaged brake takes precedence over the count from `silent_together`.
+        """
         return self.silent_together() | brake_status.count_cut_off(self._state)
 
     def silences(self) -> list[overdue.Silence]:
-        """The silent sessions that are waited for, the earliest first."""
+        """Return the silent sessions that the cluster is still waiting for, the longest silent first."""
         return overdue.silences(self._state)
 
     def silent_idle_holders(self) -> list[IdleLoss]:
-        """See `idle_holders.awaited`."""
+        """Return the holders without leases that went silent so recently that they are still reported."""
         return list(idle_holders.awaited(self._state))
 
     def awaited_until_ms(self, loss: IdleLoss) -> int:
-        """Until when a silent idle holder is reported."""
+        """Return the cluster time until which this silent holder without leases is reported."""
         return idle_holders.awaited_until_ms(self._state, loss)
 
     def silent_together(self) -> dict[str, int]:
-        """See `cuts.count`. An open stream is no cut. The fleet's scope is empty, and may count holders again."""
+        """Return how many holders went silent together, for each namespace where that suggests a network cut.
+
+        The key "" has the count for the whole fleet, which may include the same holders again. A holder whose stream is
+        still open is not cut off, so it is not counted.
+        """
         unreachable = (self._state.overdue[each.session_id] for each in self.silences() if not each.has_stream)
         return cuts.count(self._state, unreachable)
 
     def locked(self) -> list[Resource]:
-        """See `witnesses.locked`."""
+        """Return the orphans whose target is still locked long after their last lease ended, the oldest first."""
         return witnesses.locked(self._state)
 
     def quiet_ms(self, resource: Resource) -> int | None:
-        """See `witnesses.quiet_ms`."""
+        """Return how long a due resource's target must have been unmodified before it may be deleted: see `witnesses`.
+
+        0 means that only the target's lock is checked, and None that nothing is checked.
+        """
         return witnesses.quiet_ms(self._state, resource)
 
     def orphaned_for_ms(self, resource: Resource) -> int:
-        """See `witnesses.orphaned_for_ms`."""
+        """Return how long ago a temporary resource's last lease ended, so that its handler can check for later writes.
+
+        Return 0 if no such check is needed: see `witnesses`.
+        """
         return witnesses.orphaned_for_ms(self._state, resource)
 
     @property
@@ -499,24 +555,27 @@ class Queries:
         return sum(self._state.holders.counts.values())
 
     def stores(self) -> Mapping[str, HandlerStores]:
-        """The handlers that were used, with their recorded stores. Valid until the next entry."""
+        """Return the recorded stores of each handler that has been used.
+
+        The result is valid until the next log entry.
+        """
         return self._state.stores.rows
 
     def breakers(self) -> tuple[Breaker, ...]:
-        """The open breakers, sorted by handler."""
+        """Return the open circuit breakers, sorted by handler."""
         return tuple(sorted(self._state.breakers.values(), key=lambda breaker: breaker.handler))
 
     def breaker(self, handler: str) -> Breaker | None:
-        """The handler's breaker, if it is open."""
+        """Return the handler's circuit breaker if it is open, and otherwise None."""
         return self._state.breakers.get(handler)
 
     @property
     def quarantine_left_ms(self) -> int | None:
-        """What is left of the wait that all namespaces have after a restore: see `quarantine.left_ms`."""
+        """The remaining time of the cluster-wide wait after a restore, or None if the cluster is not waiting."""
         return quarantine.left_ms(self._state)
 
     def wait_left_ms(self, namespace: str) -> int | None:
-        """Likewise, of one namespace's wait."""
+        """Return the remaining time of a namespace's wait after a restore, or None if the namespace is not waiting."""
         return quarantine.left_ms(self._state, namespace)
 
     @property
@@ -524,30 +583,35 @@ class Queries:
         return quarantine.is_recent(self._state)
 
     def next_deadline_ms(self) -> int | None:
-        """A stamp no later than the first one whose sweep has work; the present clock while one is behind."""
+        """Return the cluster time at which the expiry sweep should next run, or None if nothing is scheduled.
+
+        The result may be too early, but is never too late. While the sweep has unfinished work, it is the current time.
+        """
         if self._state.draining.rows or self._state.retimings.rows or keeps.has_work(self._state):
             return self._state.clock_ms
         return self._state.timers.earliest_ms()
 
     def sweep_backlog(self) -> bool:
+        """Return True if the sweep has work that is due but not done yet, such as expiring leases."""
         return sweep.behind(self._state) or bool(self._state.retimings.rows) or keeps.has_work(self._state)
 
     def digest(self) -> int:
-        """64 bits over the whole state; equal on all nodes at equal applied index (I3)."""
+        """Return a 64-bit hash of the whole state. It is equal on all nodes that have the same applied index (I3)."""
         return digest_of(self._state)
 
     # -- leases and sessions ----------------------------------------------------------------------------------
 
     def lease(self, lease_id: str, clock_ms: int) -> LeaseView | None:
-        """A lease, also one that ended recently."""
+        """Return the active or recently ended lease with this id, or None if there is none."""
         return find_lease(self._state, lease_id, clock_ms)
 
     def leases(
         self, wanted: LeaseFilter, after: int, limit: int, clock_ms: int, matches: Callable[[Lease], bool] = bool
     ) -> Page[LeaseView]:
+        """Return a page of the active leases that satisfy both `wanted` and `matches`."""
         labels = frozenset(wanted.labels)
 
-        def view(lease: Lease) -> LeaseView | None:
+        def view_if_matching(lease: Lease) -> LeaseView | None:
             fits = (
                 (not labels or labels.issubset(lease.labels))
                 and lease.namespace == wanted.namespace
@@ -558,10 +622,14 @@ class Queries:
             )
             return view_lease(self._state, lease, clock_ms) if fits else None
 
-        return page_of(self._lease_candidates(wanted, after), view, after, limit)
+        return build_page(self._lease_candidates(wanted, after), view_if_matching, after, limit)
 
     def _lease_candidates(self, wanted: LeaseFilter, after: int) -> Iterator[tuple[int, Lease]]:
-        """Use the narrowest index that covers the filter, if it is short: only the namespace's can seek to `after`."""
+        """Iterate over (token, lease) for the leases that may match the filter, using the narrowest suitable index.
+
+        Only the index by namespace can seek to `after`. The indexes by session and by holder are scanned from their
+        start, so they are used only if they are short.
+        """
         state = self._state
         resource = state.resources.get((wanted.namespace, wanted.resource))
         holder = (wanted.namespace, wanted.holder)
@@ -573,7 +641,8 @@ class Queries:
             ids = state.leases_by_holder.values(holder)
         else:
             return state.leases.at_each(state.lease_tokens.after(wanted.namespace, after))
-        return ((each.token, each) for each in map(state.leases.rows.__getitem__, ids) if each.token > after)
+        leases = map(state.leases.rows.__getitem__, ids)
+        return ((each.token, each) for each in leases if each.token > after)
 
     def holders_of(
         self,
@@ -584,68 +653,80 @@ class Queries:
         holder: str = "",
         matches: Callable[[str], bool] = bool,
     ) -> tuple[tuple[HolderView, ...], str]:
-        """A page of holders by name, and the name after which the next page begins; empty at the end."""
+        """Return a page of the namespace's holders sorted by name, and the `after` for the next page, or "" at the
+        end.
+        """
         state = self._state
 
-        def view(name: str) -> HolderView | None:
+        def view_if_matching(name: str) -> HolderView | None:
             count = state.leases_by_holder.count((namespace, name))
             if not count or not matches(name):
                 return None
             ids = islice(state.leases_by_holder.values((namespace, name)), HOLDER_SAMPLE_MAX)
             sample = [view_lease(state, state.leases[each], clock_ms) for each in ids]
-            silent_ms = max(0, clock_ms - max(map(heard_ms, sample)))
-            is_silent = any(each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample)
-            waited = [overdue.silence_of(state, each.session_id) for each in sample]
-            left = (
-                wait.until_ms - clock_ms if wait else each.remaining_ms
-                for each, wait in zip(sample, waited, strict=True)
+            silent_ms = max(0, clock_ms - max(map(last_renewal_ms, sample)))
+            misses_heartbeats = any(
+                each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample
             )
-            is_silent |= any(waited) and silent_ms > min(each.ttl_ms for each in sample)
-            return HolderView(name, count, silent_ms, min(left), is_silent)
+            silences = [overdue.silence_of(state, each.session_id) for each in sample]
+            remaining_ms = min(
+                silence.until_ms - clock_ms if silence else lease.remaining_ms
+                for lease, silence in zip(sample, silences, strict=True)
+            )
+            is_in_silence_wait = any(silences) and silent_ms > min(each.ttl_ms for each in sample)
+            return HolderView(name, count, silent_ms, remaining_ms, misses_heartbeats or is_in_silence_wait)
 
-        def heard_ms(lease: LeaseView) -> int:
+        def last_renewal_ms(lease: LeaseView) -> int:
             if lease.session_id in state.overdue:
                 return state.overdue[lease.session_id].heard_ms
             return lease.renewed_ms or max(lease.created_ms, lease.ended_ms - lease.ttl_ms)
 
         names = [holder] if holder else list(islice(state.holders.after(namespace, after), SCANNED_ROWS_MAX + 1))
-        page = page_of(enumerate(names, 1), view, 0, min(limit, 1 + SCANNED_ROWS_MAX // HOLDER_SAMPLE_MAX))
-        return page.items, names[page.next_after - 1] if page.next_after else ""
+        page_size_max = 1 + SCANNED_ROWS_MAX // HOLDER_SAMPLE_MAX  # Each holder on the page reads several leases.
+        page = build_page(enumerate(names, 1), view_if_matching, 0, min(limit, page_size_max))
+        next_after = names[page.next_after - 1] if page.next_after else ""
+        return page.items, next_after
 
     def owners(self, namespace: str, ids: Iterable[str]) -> list[str | None]:
-        """The holder of each lease or session, ended ones included; None if the namespace has no such id."""
-        state = self._state
-        lease = state.leases.rows.get
-        session = state.sessions.rows.get
+        """Return the holder of each lease id or session id, active or ended.
 
-        def ended(key: str) -> EndedLease | EndedSession | None:
+        An id that the namespace lacks gives None.
+        """
+        state = self._state
+        get_lease = state.leases.rows.get
+        get_session = state.sessions.rows.get
+
+        def get_ended_record(key: str) -> EndedLease | EndedSession | None:
             return state.ended_leases.get(key) or state.draining.get(key) or state.ended_sessions.get(key)
 
-        found = [lease(each) or session(each) or ended(each) for each in ids]
+        found = [get_lease(each) or get_session(each) or get_ended_record(each) for each in ids]
         return [each.holder if each is not None and each.namespace == namespace else None for each in found]
 
     def refusal_is_news(self, refusal: NoteRefusal) -> bool:
-        """Whether it would change anything. Other refusals need not enter the log."""
-        return lockouts.is_news(self._state, refusal)
+        """Return True if applying this `NoteRefusal` would change the state. Otherwise it need not enter the log."""
+        return lockouts.would_change_state(self._state, refusal)
 
     def session(self, session_id: str, clock_ms: int) -> SessionView | None:
         return find_session(self._state, session_id, clock_ms)
 
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> int | None:
-        """See `overdue.due_in_ms`. None if there is no such session, or not any more."""
+        """Return the time until the session's open stream should renew it, or None if the session is not open."""
         session = self._state.sessions.get(session_id)
         return None if session is None else overdue.due_in_ms(self._state, session, clock_ms)
 
     def stream_close_is_news(self, session_id: str, stream_id: str) -> bool:
+        """Return True if recording the close of this stream would change the state, by showing that its holder
+        exited.
+        """
         return departures.close_is_news(self._state, session_id, stream_id)
 
     def latest_stream_id(self, session_id: str) -> str:
-        """The id of the stream that the session opened last; empty if it has had none."""
+        """Return the id of the stream that the session opened last, or "" if the session has never had a stream."""
         stream = self._state.streams.get(session_id)
         return "" if stream is None else stream.stream_id
 
     def session_heard_ms(self, session_id: str) -> int | None:
-        """When its holder last renewed it. None if there is no such session."""
+        """Return when the session's holder last renewed it, or None if the session is not open."""
         session = self._state.sessions.get(session_id)
         return None if session is None else self._state.heard_ms(session)
 
@@ -658,68 +739,87 @@ class Queries:
         clock_ms: int,
         matches: Callable[[Session], bool] = bool,
     ) -> Page[SessionView]:
-        def view(session: Session) -> SessionView | None:
+        """Return a page of the namespace's open sessions that satisfy `matches`.
+
+        An empty `holder` means all holders.
+        """
+
+        def view_if_matching(session: Session) -> SessionView | None:
             fits = holder in ("", session.holder) and matches(session)
             return view_session(self._state, session, clock_ms) if fits else None
 
         tokens = self._state.session_tokens.after(namespace, after)
-        return page_of(self._state.sessions.at_each(tokens), view, after, limit)
+        return build_page(self._state.sessions.at_each(tokens), view_if_matching, after, limit)
 
     # -- resources and cleanups -------------------------------------------------------------------------------
 
     def resource(self, namespace: str, name: str) -> Resource | Tombstone | None:
+        """Return the resource with this name, or its tombstone if it has been cleaned, or None if neither exists."""
         key = (namespace, name)
         return self._state.resources.get(key) or self._state.tombstones.get(key)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
-        """Whether the resource has a cleanup and is not kept."""
+        """Return True if the resource has a cleanup, and has not been made permanent."""
         return self._state.will_be_cleaned(resource)
 
     def grace_ms(self, resource: Resource) -> int:
-        """What clients asked for, and at least the namespace's minimum."""
+        """Return the resource's effective grace: what clients requested, but at least the namespace's minimum."""
         return self._state.grace_ms(resource)
 
     def kept_by(self, resource: Resource | Tombstone) -> str:
-        """The holder that made this leased or held resource permanent, or ""."""
+        """Return the holder that made this resource permanent, or "".
+
+        This is recorded only while it is leased or held.
+        """
         kept = self._state.kept.get((resource.namespace, resource.name))
         return "" if kept is None else kept.holder
 
     def is_kept(self, target: str) -> bool:
-        """Whether the cluster remembers a keep of this target."""
+        """Return True if the cluster remembers that this target was kept."""
         return keeps.is_kept(self._state, target)
 
     def owners_within(self, target: str) -> list[Resource]:
-        """If there is any, this searches all rows."""
+        """Return the resources that own this target, a folder that contains it, or targets inside it.
+
+        If there are owners inside the target, finding them scans all resources.
+        """
         return overlapping(self._state, target)
 
     def keepers_around(self, target: str) -> set[str]:
+        """Return the namespaces that have kept this target, or a folder that contains it."""
         return keeps.keepers_around(self._state, target)
 
     def keeps(self) -> KeepFacts:
-        """The size and reach of the memory of keeps."""
+        """Return statistics about the remembered keeps: their number, their memory use, and how far back they go."""
         return keeps.facts(self._state)
 
     def standings(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
-        """Whether each target is tracked or kept, in any namespace."""
+        """Return for each cleanup whether its target is tracked, kept or untracked, considering all namespaces."""
         return standings(self._state, cleanups)
 
     def ownership(self, target: str) -> Ownership:
+        """Return which resource owns this target, and whether the target is kept or is being deleted."""
         return ownership(self._state, target)
 
     def backup_lacked(self, token: int, lease_id: str, key: ResourceKey) -> bool:
-        """See `target_keeps.backup_lacked`."""
+        """Return True if a restore has lost a keep. `token` is that of the keep, or of the lease that made the keep."""
         return target_keeps.backup_lacked(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
     def is_in_doubt(self, resource: Resource) -> bool:
+        """Return True if a restore may have lost a keep of this resource, so that its cleanup waits for an operator."""
         return doubts.covers(self._state, resource)
 
     def in_doubt(self) -> dict[str, int]:
-        """How many things are in doubt, for each namespace whose doubt no operator has ended."""
+        """Return how many resources are in doubt after a restore, for each namespace whose doubt no operator has
+        ended.
+        """
         return {name: len(self._state.in_doubt.get(name, ())) for name in self._state.doubts}
 
     @property
     def doubts_everything(self) -> bool:
-        """Whether each namespace still has the doubt with which the restore began."""
+        """True if the restored resources of every namespace are still in doubt, because no operator has ended a
+        doubt.
+        """
         state = self._state
         return sum(each.before_incarnation > 0 for each in state.doubts.values()) == len(state.namespaces)
 
@@ -728,55 +828,63 @@ class Queries:
 
     @property
     def founded_unix_ms(self) -> int:
-        """When this cluster was founded; 0 if that was before feature level 12. A restore does not change it."""
+        """The Unix time in ms at which this cluster was founded, or 0 if that was before feature level 12.
+
+        A restore does not change this time.
+        """
         for founding in self._state.founding_times.rows.values():
             return founding.unix_ms
         return 0
 
     def has_run_before(self, unix_ms: int) -> bool:
-        """Whether this incarnation has recorded an earlier time of day than this one."""
+        """Return True if the cluster's current incarnation has recorded a time of day that is earlier than
+        `unix_ms`.
+        """
         since_restore = takewhile(lambda note: note.unix_ms > 0, reversed(self._state.time_notes))
         return any(note.unix_ms < unix_ms for note in since_restore)
 
     def reused_roots(self) -> list[str]:
-        """The progress files of the roots that an earlier cluster with the same id has cleaned."""
+        """Return the progress files of the roots in which an earlier cluster with the same id has run cleanups."""
         return list(self._state.reused_roots)
 
     def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
-        """The hosts that are recorded as having no worker."""
+        """Return the hosts that are recorded as having no connected worker."""
         return self._state.absent_hosts.rows
 
     def may_discard(self, key: ResourceKey, absent_ms_max: int, clock_ms: int) -> bool:
-        """Whether the resource may be given up because its host is absent."""
+        """Return True if the resource may be given up because its host has had no worker for `absent_ms_max`."""
         resource = self._state.resources.get(key)
         return resource is not None and absent_hosts.may_discard(self._state, resource, absent_ms_max, clock_ms)
 
     def is_only_claim(self, resource: Resource, lease_id: str) -> bool:
-        """Whether the resource has no other lease, no hold, no keep, and no holder that may still take it back."""
+        """Return True if this lease is all that protects the resource from its cleanup.
+
+        The resource must have no other lease, no hold, no keep, and no earlier holder that may still come back for it.
+        """
         is_alone = resource.leases == (lease_id,) and not resource.holds and self.will_be_cleaned(resource)
         return is_alone and not any(each.may_return for each in self._state.absences.of_resource(resource.key))
 
     def answer(self, resource: Resource) -> HandlerAnswer | None:
-        """What its handler said last, if that was neither an end nor a failure."""
+        """Return the handler's latest response about this resource, if its cleanup has neither finished nor failed."""
         return self._state.answers.get(resource.key)
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
-        """How far its cleanup has come, if a batch of rows may have committed."""
+        """Return how many batches of rows the resource's cleanup has committed, or None if none can have committed."""
         return self._state.batch_progress.rows.get((resource.namespace, resource.name))
 
     def may_continue(self, key: ResourceKey, token: int) -> bool:
-        """Whether the claim `token` may commit a further batch of rows."""
+        """Return True if the claim with this token may commit another batch of rows."""
         return obstacles.may_continue(self._state, key, token)
 
     def story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
-        """The story of a name's latest generation; None when nothing is known.
+        """Return what `explain` shows about the latest generation of a resource name, or None if nothing is known.
 
-        A name that is kept or under embargo always has a story, even if that outlasts every other record.
+        A name that is kept or under embargo always has a result, even after all its other records have been dropped.
         """
         state = self._state
         key = (namespace, name)
         record = state.resources.get(key) or state.tombstones.get(key)
-        events = _events_of(state, namespace, name, record)
+        events = _find_resource_events(state, namespace, name, record)
         embargo = state.embargoes.get(key)
         kept_ms = keeps.name_kept_ms(state, *key)
         if record is None and not events and embargo is None and kept_ms is None:
@@ -785,45 +893,64 @@ class Queries:
             (each for each in state.ended_leases.values() if each.resource == name and each.namespace == namespace),
             maxlen=LEASES_MAX,
         )
-        since = record.generation if record is not None else 0
-        held = record.leases[-LEASES_MAX:] if isinstance(record, Resource) else ()
+        generation = record.generation if record is not None else 0
+        active_leases: tuple[LeaseView, ...] = ()
+        found_obstacles: tuple[Obstacle, ...] = ()
+        kept_targets: tuple[str, ...] = ()
+        if isinstance(record, Resource):
+            lease_ids = record.leases[-LEASES_MAX:]
+            active_leases = tuple(view_lease(state, state.leases[each], clock_ms) for each in lease_ids)
+            found_obstacles = tuple(obstacles.explained(state, record, sweep_behind=sweep.blocks_all(state)))
+            kept_targets = keeps.kept_targets(state, record)
         return Story(
-            record,
-            tuple(view_lease(state, state.leases[lease_id], clock_ms) for lease_id in held),
-            tuple(view_ended_lease(state, each) for each in ended if each.token >= since),
-            tuple(obstacles.explained(state, record, sweep_behind=sweep.blocks_all(state)))
-            if isinstance(record, Resource)
-            else (),
-            events,
-            embargo.until_ms if embargo is not None else 0,
-            state.kept[key].holder if key in state.kept else "",
-            state.answers.get(key),
-            kept_ms,
-            keeps.kept_targets(state, record) if isinstance(record, Resource) else (),
+            record=record,
+            leases=active_leases,
+            ended_leases=tuple(view_ended_lease(state, each) for each in ended if each.token >= generation),
+            obstacles=found_obstacles,
+            events=events,
+            embargo_until_ms=embargo.until_ms if embargo is not None else 0,
+            kept_by=state.kept[key].holder if key in state.kept else "",
+            answer=state.answers.get(key),
+            kept_ms=kept_ms,
+            kept_targets=kept_targets,
         )
 
     def held_back(self, resource: Resource, until_ms: int) -> Obstacle | None:
+        """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
         return obstacles.held_back(self._state, resource, until_ms)
 
     def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
+        """Return the obstacle that decides when the resource will be cleaned, if nobody touches the resource again.
+
+        `of_node` is an additional obstacle that only this node knows about, such as a missing worker.
+        """
         return expectations.expected_end(self._state, resource, of_node)
 
     def end_by_leases(self, resource: Resource) -> Obstacle:
+        """Return an obstacle that lasts until a live resource's last lease, and the grace after it, have ended."""
         return expectations.end_by_leases(self._state, resource)
 
     def postponed_ms(self, resource: Resource, until_ms: int) -> int:
+        """Return when the resource's last hold, brake or similar wait ends, among those that end by `until_ms`, or
+        0.
+        """
         return obstacles.postponed_ms(self._state, resource, until_ms)
 
     def resources(
         self, wanted: ResourceFilter, after: int, limit: int, matches: Callable[[Resource], bool] = lambda _: True
     ) -> Page[Resource]:
+        """Return a page of the resources that satisfy both `wanted` and `matches`."""
         states = wanted.states or tuple(ResourceState)
         return self.cleanups(wanted.namespace, states, after, limit, matches, wanted.prefix, labels=wanted.labels)
 
     def search(
         self, wanted: ResourceFilter, text: str, after: int, limit: int, matches: Callable[[Resource], bool]
     ) -> tuple[Page[Resource], int]:
-        """Those of `resources` with the text in their name, a label or a holder, and how many were compared."""
+        """Return a page of the resources that contain `text`, and the number of resources that were compared with it.
+
+        The text is searched for in the name, the labels and the holders of each resource that satisfies `wanted` and
+        `matches`.
+        """
         of_generation = self._state.resources.of_generation
         leases = self._state.leases.rows
         text = fold(text)
@@ -839,7 +966,7 @@ class Queries:
             fits = each.state in states and each.name.startswith(wanted.prefix)
             if fits and _has_labels(each.labels, wanted.labels) and matches(each):
                 parts = [each.name, *map("=".join, each.labels), *[leases[key].holder for key in each.leases]]
-                if text in fold("\n".join(parts)):  # the API admits no line end in the text
+                if text in fold("\n".join(parts)):  # The API rejects newlines in `text`, so no match spans two parts.
                     if len(found) == limit:
                         return Page(tuple(found), after), compared
                     found.append(each)
@@ -848,10 +975,11 @@ class Queries:
         return Page(tuple(found), 0), compared
 
     def some_leases(self, resource: Resource, text: str, clock_ms: int) -> list[LeaseView]:
-        """A few of its leases, those whose holder contains the text first."""
+        """Return up to `LEASES_LISTED_MAX` of the resource's leases, preferring those whose holder contains `text`."""
         state = self._state
         text = fold(text)
-        leases = [state.leases.rows[key] for key in resource.leases[: None if text else LEASES_LISTED_MAX]]
+        lease_ids = resource.leases if text else resource.leases[:LEASES_LISTED_MAX]
+        leases = [state.leases.rows[key] for key in lease_ids]
         leases.sort(key=lambda each: text not in fold(each.holder))
         return [view_lease(state, each, clock_ms) for each in leases[:LEASES_LISTED_MAX]]
 
@@ -866,101 +994,132 @@ class Queries:
         *,
         labels: Labels = (),
     ) -> Page[Resource]:
-        """Resources in `states`, by default due, claimed or a dead letter; `namespace` None means all."""
+        """Return a page of the resources that are in one of `states`: by default due, claimed, or a dead letter.
+
+        If `namespace` is None, list the resources of all namespaces.
+        """
         wanted = set(states or CLEANUP_STATES)
 
-        def view(each: Resource | None) -> Resource | None:
+        def resource_if_matching(each: Resource | None) -> Resource | None:
             if each is None or each.state not in wanted or not each.name.startswith(prefix):
                 return None
             return each if _has_labels(each.labels, labels) and matches(each) else None
 
         candidates = self._resource_candidates(namespace, wanted, prefix, after)
-        return page_of(self._state.resources.of_generations(candidates, prefix, labels), view, after, limit)
+        return build_page(
+            self._state.resources.of_generations(candidates, prefix, labels), resource_if_matching, after, limit
+        )
 
     def _resource_candidates(
         self, namespace: str | None, states: Collection[ResourceState], prefix: str, after: int
     ) -> Iterable[int]:
-        """Rising generations from the narrower index. That of names needs sorting, so it serves short lists only."""
+        """Return the generations above `after` of the resources that may match, in ascending order.
+
+        They come from the index by state, or from the index by name prefix if that has fewer. The latter has to be
+        sorted, so it is used only for short lists.
+        """
         index = self._state.generations
         if namespace is None:
             keys = [key for key in index.counts if key[1] in states]
         else:
             keys = [(namespace, each) for each in states]
-            most = min(SCANNED_ROWS_MAX, sum(index.counts.get(key, 0) for key in keys))
-            if prefix and (named := self._state.resources.with_prefix(namespace, prefix, most)) is not None:
-                return sorted(each for each in named if each > after)
+            count_in_states = sum(index.counts.get(key, 0) for key in keys)
+            if prefix:
+                with_prefix = self._state.resources.with_prefix(
+                    namespace, prefix, min(SCANNED_ROWS_MAX, count_in_states)
+                )
+                if with_prefix is not None:
+                    return sorted(each for each in with_prefix if each > after)
         return heapq.merge(*(index.after(key, after) for key in keys))
 
     def deletions(self, matches: Callable[[Tombstone], bool], after: int, limit: int) -> Page[Tombstone]:
-        """The record of deletions of all namespaces, the oldest first."""
+        """Return a page of the tombstones of all namespaces that satisfy `matches`, the oldest first."""
         record = self._state.deletions
-        return page_of(record.after(after), lambda key: record[key] if matches(record[key]) else None, after, limit)
+        return build_page(record.after(after), lambda key: record[key] if matches(record[key]) else None, after, limit)
 
     def target_of(self, event: Event) -> str:
-        """The target of the cleanup that this event ended; empty when the record has no such row."""
+        """Return the target of the cleanup whose end this event reports, or "" if no tombstone is stored for the
+        event.
+        """
         cleaned = self._state.deletions.get(event.index)
         return "" if cleaned is None else cleaned.cleanup.target
 
     @property
     def deletions_since_ms(self) -> int:
-        """When the oldest cleanup in that record ended; 0: it is empty."""
+        """When the oldest cleanup that `deletions` can still list ended, or 0 if there is none."""
         oldest = self._state.deletions.first()
         return 0 if oldest is None else oldest[1].cleaned_ms
 
     def ready(self, limit: int) -> list[Resource]:
-        """Up to `limit` cleanups, round-robin over the namespaces, and within each over the handlers."""
+        """Return up to `limit` claimable cleanups, round-robin over the namespaces, and within each over the
+        handlers.
+        """
         state = self._state
 
-        def of_namespace(name: str) -> Iterator[Resource]:
+        def claimable_in_namespace(name: str) -> Iterator[Resource]:
             queues = obstacles.open_queues(state, name)
             handlers = dict.fromkeys(each.handler for each in queues if breakers.breaker_allows(state, each.handler))
             return in_turn(
-                _longest_due_first(state, name, [each for each in queues if each.handler == handler])
+                _merge_by_due_time(state, name, [each for each in queues if each.handler == handler])
                 for handler in handlers
             )
 
-        return list(islice(in_turn(map(of_namespace, _claimable_namespaces(state))), limit))
+        return list(islice(in_turn(map(claimable_in_namespace, _claimable_namespaces(state))), limit))
 
     def has_ready(self) -> bool:
-        """Whether anything may be claimed now, or waits for a host. Looks at no more than the namespaces."""
+        """Return True if any cleanup may be claimed now, or is waiting for a host's worker.
+
+        The cost depends only on the number of namespaces, not on the number of cleanups.
+        """
         return any(self._state.ready.hosts()) or next(_claimable_namespaces(self._state), None) is not None
 
     def due_since_ms(self, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
-        """See `lateness.oldest`."""
+        """Return when the oldest unfinished cleanup first fell due, by (namespace, reason for the delay).
+
+        `missing` maps each handler that cannot run to the reason.
+        """
         return lateness.oldest(self._state, missing)
 
     def stuck_since_ms(
         self, missing: Mapping[str, Wait], discarding: Container[str] | None
     ) -> dict[tuple[str, Wait], int]:
-        """See `lateness.oldest_stuck`."""
+        """Return since when the oldest stuck cleanup has been waiting, by (namespace, reason for the delay).
+
+        A cleanup is stuck if its delay is not intended, and will not end by itself. See `lateness` for the parameters.
+        """
         return lateness.oldest_stuck(self._state, missing, discarding)
 
     def oldest_claimable_age_ms(self, clock_ms: int) -> int:
-        """See `lateness.oldest_claimable_ms`; 0 if there is none."""
+        """Return how long the oldest cleanup that could be claimed now has been due, or 0 if there is none."""
         since_ms = lateness.oldest_claimable_ms(self._state)
         return 0 if since_ms is None else max(0, clock_ms - since_ms)
 
     def ready_counts(self) -> Mapping[str, int]:
-        """How many cleanups are due, not held and not waiting for a retry, by handler. Paused ones count."""
+        """Return for each handler how many cleanups are due, have no hold, and are not waiting for a retry.
+
+        Paused cleanups are included.
+        """
         return self._state.ready.counts()
 
     def ready_by_host(self, handler: str) -> Mapping[str, int]:
-        """One of `ready_counts` by `CleanupSpec.host`."""
+        """Return the number of this handler's ready cleanups for each `CleanupSpec.host`: see `ready_counts`."""
         return self._state.ready.counts_by_host(handler)
 
     def ready_by_namespace(self, handler: str, host: str) -> dict[str, int]:
-        """One of `ready_by_host` by namespace."""
+        """Return the number of ready cleanups of this handler and host for each namespace: see `ready_counts`."""
         ready = self._state.ready
-        return {
-            name: sum(len(names) for queue, names in ready.queues(name, host).items() if queue.handler == handler)
-            for name in ready.namespaces(host)
-        }
+        counts = {}
+        for name in ready.namespaces(host):
+            queues = ready.queues(name, host)
+            counts[name] = sum(len(names) for queue, names in queues.items() if queue.handler == handler)
+        return counts
 
     def waiting(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
-        """The claimable cleanups of a handler and a `CleanupSpec.host` by namespace, the longest due first.
+        """Return the claimable cleanups of this handler and `CleanupSpec.host` by namespace, the earliest due first.
 
-        An open breaker's trial prefers untried cleanups: one that has failed may be at fault itself. The iterators are
-        lazy, so read them before the state changes.
+        For the trial of an open circuit breaker, cleanups that were never attempted are preferred, because a cleanup
+        that has failed before may fail for reasons of its own. The iterators are lazy, so read them before the state
+        changes.
         """
         state = self._state
         if not breakers.breaker_allows(state, handler) or sweep.blocks_all(state):
@@ -972,7 +1131,7 @@ class Queries:
         if handler in state.breakers:
             untried = {name: [each for each in queues if not each.tried] for name, queues in found.items()}
             found = untried if any(untried.values()) else found
-        return {name: _longest_due_first(state, name, queues, host) for name, queues in found.items() if queues}
+        return {name: _merge_by_due_time(state, name, queues, host) for name, queues in found.items() if queues}
 
     # -- namespaces, members, events --------------------------------------------------------------------------
 
@@ -1009,18 +1168,21 @@ class Queries:
         return tuple(sorted(self._state.members.values(), key=attrgetter("id")))
 
     def estimated_bytes(self) -> int:
-        """The memory of the large tables and their indexes, rather too much than too little."""
+        """Return an estimate of the memory that the large tables and their indexes use. It errs on the high side."""
         state = self._state
-        objects_bytes = (
-            sum(sampled_bytes(each) for each in (state.leases, state.sessions, state.ended_sessions, state.lockouts))
-            + 2 * sampled_bytes(state.absences)  # with their index
-            + sum(each.size_bytes for each in (state.resources, state.ended_leases, state.chronicles))
-            + max(state.tombstones.size_bytes, state.deletions.size_bytes)  # they share their records
-            + ITEM_BYTES * (len(state.requests) + len(state.delays.rows) + 2 * sum(state.holders.counts.values()))
-        )
-        return (objects_bytes + state.keeps.size_bytes) * 5 // 4  # the allocator rounds up, and leaves gaps
+        sampled_tables = (state.leases, state.sessions, state.ended_sessions, state.lockouts)
+        objects_bytes = sum(sampled_bytes(each) for each in sampled_tables)
+        objects_bytes += 2 * sampled_bytes(state.absences)  # The factor accounts for the table's index.
+        objects_bytes += sum(each.size_bytes for each in (state.resources, state.ended_leases, state.chronicles))
+        # These two tables share their records, so only the larger one counts.
+        objects_bytes += max(state.tombstones.size_bytes, state.deletions.size_bytes)
+        small_items = len(state.requests) + len(state.delays.rows) + 2 * sum(state.holders.counts.values())
+        objects_bytes += ITEM_BYTES * small_items
+        # Add a quarter, because the allocator rounds sizes up and leaves gaps.
+        return (objects_bytes + state.keeps.size_bytes) * 5 // 4
 
     def holdings(self) -> Holdings:
+        """Return the counts of leases, sessions and resources over all namespaces."""
         state = self._state
         totals = dict.fromkeys(ResourceState, 0)
         for (_, each), number in state.generations.counts.items():
@@ -1055,20 +1217,24 @@ class Queries:
         )
 
     def cleaned(self, namespace: str) -> Cleaned:
-        """How the namespace's latest cleanups ended."""
+        """Return the counters of how the namespace's cleanups have ended."""
         return self._state.cleaned.get(namespace) or Cleaned(namespace)
 
     def removed(self) -> Iterable[Removed]:
+        """Return how many bytes each handler has removed in each namespace."""
         return self._state.removed.values()
 
     def events_before(self, before: int, limit: int, matches: Callable[[Event], bool] = bool) -> Page[Event]:
-        """The remembered events below index `before`, newest first; 0 begins with the newest."""
-        newer = max(0, self._state.event_index - before + 1) if before else 0
-        older = ((each.index, each) for each in islice(reversed(self._state.events), newer, None))
-        return page_of(older, lambda each: each if matches(each) else None, before, limit)
+        """Return a page of the stored events with an index below `before`, newest first.
+
+        0 starts at the newest event.
+        """
+        newer_count = max(0, self._state.event_index - before + 1) if before else 0
+        older = ((each.index, each) for each in islice(reversed(self._state.events), newer_count, None))
+        return build_page(older, lambda each: each if matches(each) else None, before, limit)
 
     def events_after(self, index: int, limit: int) -> tuple[Event, ...]:
-        """Events past `index`, oldest first. Raises `EventsGone` when some of them left the ring."""
+        """Return up to `limit` events after `index`, oldest first. Raise `EventsGone` if some were already dropped."""
         events = self._state.events
         newest = self._state.event_index
         if index >= newest:
