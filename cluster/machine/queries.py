@@ -1025,11 +1025,10 @@ class Queries:
             keys = [(namespace, each) for each in states]
             count_in_states = sum(index.counts.get(key, 0) for key in keys)
             if prefix:
-                with_prefix = self._state.resources.with_prefix(
-                    namespace, prefix, min(SCANNED_ROWS_MAX, count_in_states)
-                )
-                if with_prefix is not None:
-                    return sorted(each for each in with_prefix if each > after)
+                count_max = min(SCANNED_ROWS_MAX, count_in_states)
+                matching = self._state.resources.with_prefix(namespace, prefix, count_max)
+                if matching is not None:
+                    return sorted(each for each in matching if each > after)
         return heapq.merge(*(index.after(key, after) for key in keys))
 
     def deletions(self, matches: Callable[[Tombstone], bool], after: int, limit: int) -> Page[Tombstone]:
