@@ -126,7 +126,10 @@ class CleanupResolver(Protocol):
         ...
 
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
-        """Return True if the handler may decide to keep the resource. `complete` must have accepted the cleanup."""
+        """Return True if the handler may decide to keep the resource, so that it is not deleted.
+
+        `complete` must have accepted the cleanup.
+        """
         ...
 
     def knows(self, handler: str) -> bool:

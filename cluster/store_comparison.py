@@ -71,7 +71,10 @@ class Comparison:
         return _replace_prefix(target, self._moved_prefixes) if self._moved_prefixes else target
 
     def own(self, target: str) -> str:
-        """Convert a target that the cluster has stored to the form that the handler derives now. Reverses `spelled`."""
+        """Convert a target that the cluster has stored to the form that the handler derives now.
+
+        This reverses `spelled`.
+        """
         return (
             _replace_prefix(target, ((new, old) for old, new in self._moved_prefixes))
             if self._moved_prefixes
