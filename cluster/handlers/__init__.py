@@ -1,6 +1,7 @@
-"""What deletes things: the handlers' interface, and the built-in handlers. Nothing here knows the state machine.
+"""Handlers, the code that deletes things: their interface, and the built-in implementations.
 
-This module has what the built-in handlers share. Plug-ins register theirs by entry point.
+This package does not depend on the state machine. This module contains the helpers that the built-in handlers share.
+Plug-ins register their handlers through entry points.
 """
 
 import re
@@ -16,25 +17,30 @@ T = TypeVar("T")
 
 STOPPED = "the attempt was stopped: it ran out of time, or this node lost leadership"
 RESERVED_PREFIX = ".garbagetruck-"
-"""Begins the names of a handler's own files and objects. No client can name them."""
+"""The name prefix of the files and objects that handlers create for internal use. Clients cannot target them."""
 PLAIN_NAME = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]{0,127}", re.ASCII)
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class AttemptError(ObservationError):
-    """Carries a failure out of a handler's nested calls. `observe` lets it pass, and `clean` returns its result."""
+    """An error that fails the current attempt, raised anywhere inside a handler.
+
+    `observe` lets the error propagate, since it is an `ObservationError`. `clean` catches it and returns `result()`.
+    """
 
     def result(self, *, untouched: bool = False) -> CleanupResult:
+        """Convert this error to a failed `CleanupResult`."""
         return CleanupResult.failed(str(self), retryable=self.retryable, of_target=self.of_target, untouched=untouched)
 
 
 def changed(was: str, now: str) -> AttemptError:
-    """The failure for a target whose identity is not the one that its claim committed."""
+    """Build the error for a target whose identity has changed since it was observed for the claim."""
     message = f"changed since it was observed: it was {was or 'absent'}, and is {now or 'absent'}"
     return AttemptError(message, of_target=True)
 
 
 def require_extra(handler: str, module: str, extra: str) -> None:
+    """Raise `HandlerSettingsError` if `module`, which comes with the pip extra `extra`, is not installed."""
     if find_spec(module) is None:
         problem = f"needs {module}, which is not installed"
         raise HandlerSettingsError(handler, "kind", problem, f"run pip install '.[{extra}]' in a checkout")
@@ -42,7 +48,11 @@ def require_extra(handler: str, module: str, extra: str) -> None:
 
 @contextmanager
 def importing_libraries() -> Iterator[None]:
-    """For a handler's start. If a library fails only then, the node serves, and the handler still derives targets."""
+    """Convert any exception from the imports in this block to an `AttemptError` with installation advice.
+
+    Handlers use this when they start. If a library is installed but fails to import, the node then keeps serving, and
+    the handler can still compute canonical targets.
+    """
     try:
         yield
     except (Exception, SystemExit) as error:
@@ -50,32 +60,40 @@ def importing_libraries() -> Iterator[None]:
 
 
 def import_problem(error: BaseException) -> str:
+    """Format an import failure as a message that explains how to install the tested library versions."""
     remedy = "install the tested versions with `pip install --requirement requirements.txt .` in a checkout"
     return f"a library cannot be imported: {type(error).__name__}: {error}; {remedy}"
 
 
 def check_plain_name(handler: str, option: str, name: str) -> None:
+    """Raise `HandlerSettingsError` if `name` does not match `PLAIN_NAME`."""
     if not PLAIN_NAME.fullmatch(name):
         remedy = "write a name of letters, digits, `.`, `_`, `~` and `-`"
         raise HandlerSettingsError(handler, option, "is not a plain name", remedy)
 
 
 def check_keys(parameters: Mapping[str, str], known: Sequence[str], remedy: str) -> None:
+    """Raise `InvalidParametersError` if `parameters` has a key that is not in `known`."""
     for key in parameters:
         if key not in known:
             raise InvalidParametersError(key, "is not a parameter of this handler", remedy)
 
 
 class Replaceable(Generic[T]):
-    """A handler or channel that is closed once it has been retired and its last call has ended. Used on one loop."""
+    """A reference-counted handler or connection, which can be replaced while calls are still using it.
+
+    The value is closed when its owner has called `release` and the last `use` block has ended. Use an instance on one
+    event loop only.
+    """
 
     def __init__(self, value: T, close: Callable[[T], Awaitable[None]]) -> None:
         self.value = value
         self._close = close
-        self._users = 1  # its owner
+        self._users = 1  # The owner holds the first reference.
 
     @asynccontextmanager
     async def use(self) -> AsyncIterator[T]:
+        """Yield the value, and keep it open until the block ends."""
         self._users += 1
         try:
             yield self.value
@@ -83,7 +101,7 @@ class Replaceable(Generic[T]):
             await self.release()
 
     async def release(self) -> None:
-        """The owner calls this once, to retire the value."""
+        """Drop one reference, and close the value if none is left. The owner calls this once, to retire the value."""
         self._users -= 1
         if not self._users:
             await self._close(self.value)

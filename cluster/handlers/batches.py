@@ -1,9 +1,9 @@
-"""Asks handlers about a batch of cleanups, and passes each answer on as soon as it is known.
+"""Calls handlers for a batch of cleanups, and passes each result to a callback as soon as it is available.
 
-An ordinary `Handler` gets one call for each cleanup, each in a task of its own. A `BatchHandler` gets the whole batch.
-Either way, a call that hangs delays no other answer.
+An ordinary `Handler` is called once per cleanup, each time in a separate task. A `BatchHandler` receives the whole
+batch in one call. In both cases, a call that hangs does not delay the other results.
 
-Must not know: what is done with an answer.
+Must not know: what is done with a result.
 """
 
 import asyncio
@@ -17,30 +17,35 @@ from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, 
 
 NOT_USED = "the claim could not be used: committed too late, or leadership could not be proved"
 OnAnswer = Callable[[int, object, BaseException | None], None]
-"""Takes a cleanup's position in its batch, and what its call returned or else raised."""
+"""A callback that receives a cleanup's position in its batch, the call's result, and its exception or None."""
 Call = Callable[[], Awaitable[object]]
 
 
 class NotStarted(Exception):
-    """Raised in place of an answer: the work did not begin, so nothing was touched. It uses up no attempt."""
+    """Raised when the handler's work never began, so nothing was changed. This does not count as an attempt."""
 
 
 class BatchHandler(Handler):
-    """A built-in handler for which a task would cost more than a cleanup.
+    """A built-in handler that processes whole batches, because one task per cleanup would cost more than the cleanup.
 
-    Its two methods mean `observe` and `clean` for each item. They answer each once, unless they are cancelled, and
-    raise nothing.
+    `observe_all` and `clean_all` call `answer` exactly once per item, unless they are cancelled. They pass errors to
+    `answer`, and never raise them.
     """
 
     @abstractmethod
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None: ...
+    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+        """Do the work of `observe` for each item, and pass each identity or exception to `answer`."""
 
     @abstractmethod
-    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None: ...
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
+        """Do the work of `clean` for each call, and pass each result or exception to `answer`."""
 
 
 async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-    """Each cleanup has its handler. Only those of workers differ within a batch."""
+    """Observe the targets of a batch, and pass each identity or exception to `answer`.
+
+    `handlers` has one entry per cleanup. The entries are all the same handler, except in a batch for workers.
+    """
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].observe_all(parameters, answer)
         return
@@ -50,59 +55,74 @@ async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[
 
 
 async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-    """As `observe_all`."""
+    """Run the cleanups of a batch, and pass each result or exception to `answer`.
+
+    `handlers` has one entry per call. The entries are all the same handler, except in a batch for workers.
+    """
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].clean_all(calls, answer)
         return
     async with separate_calls(answer) as start:
         for position, (handler, call) in enumerate(zip(handlers, calls, strict=True)):
-            start(position, partial(_clean, handler, call))
+            start(position, partial(_clean_if_permitted, handler, call))
 
 
-async def _clean(handler: Handler, call: CleanupCall) -> CleanupResult:
-    if not call.may_proceed():  # other tasks have run since this one was made
+async def _clean_if_permitted(handler: Handler, call: CleanupCall) -> CleanupResult:
+    if not call.may_proceed():  # Time has passed since this task was created, so check again.
         raise NotStarted(NOT_USED)
     return await handler.clean(call)
 
 
 @asynccontextmanager
 async def separate_calls(answer: OnAnswer) -> AsyncIterator[Callable[[int, Call], None]]:
-    """Yield a function that starts a position's call in a task of its own. The block ends when all have ended."""
+    """Yield a function `start(position, call)` that runs a call in a new task and passes its outcome to `answer`.
+
+    Leaving the block waits for all started tasks.
+    """
     tasks: list[asyncio.Task[None]] = []
     async with asyncio.TaskGroup() as group:
         try:
-            yield lambda position, call: tasks.append(group.create_task(_ask(call, position, answer)))
+            yield lambda position, call: tasks.append(group.create_task(_call_and_report(call, position, answer)))
             if tasks:
                 await asyncio.wait(tasks)
         except asyncio.CancelledError:
-            for task in tasks:  # so that they are reported in order; the group would go by their addresses in memory
+            # Cancel the tasks in order, so they report in order. The TaskGroup's order depends on memory addresses.
+            for task in tasks:
                 task.cancel()
             raise
 
 
 async def in_step(
-    firsts: Iterable[Coroutine[None, None, Any]],
-    then: Callable[[int, Awaitable[Any]], Awaitable[object]],
+    first_phases: Iterable[Coroutine[None, None, Any]],
+    second_phase: Callable[[int, Awaitable[Any]], Awaitable[object]],
     wait_s: float,
     answer: OnAnswer,
 ) -> None:
-    """Make calls of two steps. The second steps begin together, when all first ones have ended or every `wait_s`."""
-    tasks = [asyncio.create_task(first) for first in firsts]
+    """Run two-phase calls concurrently, and start their second phases together.
+
+    The first phases all start immediately. When all have finished, or every `wait_s` seconds, the second phase starts
+    for each one that has finished. It receives the call's position and the task of its first phase.
+    """
+    tasks = [asyncio.create_task(first) for first in first_phases]
     waiting = dict(enumerate(tasks))
     try:
         async with separate_calls(answer) as start:
             while waiting:
                 await asyncio.wait(waiting.values(), timeout=wait_s)
-                for position in [position for position, task in waiting.items() if task.done()]:
-                    start(position, partial(then, position, waiting.pop(position)))
+                finished = [position for position, task in waiting.items() if task.done()]
+                for position in finished:
+                    start(position, partial(second_phase, position, waiting.pop(position)))
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _ask(call: Call, position: int, answer: OnAnswer) -> None:
-    """The task of one call. A cancellation is an answer, too: another call of the batch may ignore its own."""
+async def _call_and_report(call: Call, position: int, answer: OnAnswer) -> None:
+    """Await one call, and pass its result or exception to `answer`.
+
+    A cancellation is passed on too, without waiting for the batch, because another call may ignore its cancellation.
+    """
     try:
         result = await call()
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - plug-in code

@@ -1,7 +1,7 @@
-"""Runs the blocking calls of handlers.
+"""Runs the blocking calls of handlers without blocking the event loop.
 
-The composition root provides a `RunBlocking`: a thread pool in a node, a direct call in the simulator and in tests.
-`GatheredCalls` batches short calls into hops. A hop is one trip to a thread and back.
+The composition root provides a `RunBlocking`: a thread pool in a real node, and a direct call in the simulator and in
+tests. `GatheredCalls` groups short calls into *hops*. A hop is a list of calls that is sent to a thread as one job.
 """
 
 import asyncio
@@ -20,42 +20,49 @@ _Waiting = tuple[Callable[[SharedT], Any], "Inbox", int]
 _Answer = tuple[int, Any, Exception | None]
 
 CALLS_PER_HOP_MAX = 256
-"""A whole batch of cleanups. Calls that share a hop return together, so their reports share one log entry."""
-HOPS_MAX = 4
-STAND_BACK_S = 0.0004
-"""For each call of a hop, the loop waits up to this long before it does anything else.
+"""The maximum number of calls in one hop (one job for a thread), which is enough for a whole batch of cleanups.
 
-Every system call of the hop gives up the interpreter. A busy loop would take it each time, and keep it for
-milliseconds: deleting would then be slowest when most is being leased. A removal takes 0.2 ms on a slow machine.
+The calls of a hop return together, so their reports share one log entry.
+"""
+HOPS_MAX = 4
+"""The maximum number of threads that one `GatheredCalls` uses concurrently."""
+STAND_BACK_S = 0.0004
+"""How long the event loop blocks, at most and per call, to let a thread finish its calls without contention.
+
+The thread releases the GIL at every system call. A busy event loop would take the GIL each time and keep it for
+milliseconds, so deleting would be slowest under the heaviest lease load. A removal takes 0.2 ms on a slow machine.
 """
 CHECK_EVERY_S = 0.1
 CALLS_PER_CHECK_MIN = 10
-"""A hop that ends fewer calls between two checks is slow."""
+"""A hop (one job for a thread) counts as slow if it completes fewer calls than this within `CHECK_EVERY_S`."""
 
 
 class RunBlocking(Protocol):
-    """Runs a blocking call off the event loop, and answers with its result or its exception.
+    """A function that runs a blocking call outside the event loop, and returns its result or raises its exception.
 
-    When the awaiting task is cancelled, the call may go on running: it has to ask by itself whether it may proceed.
+    Cancelling the awaiting task may not stop the call, so the call itself has to check whether it may proceed.
     """
 
     def __call__(self, call: Callable[[], ResultT], /) -> Awaitable[ResultT]: ...
 
 
 async def run_directly(call: Callable[[], ResultT]) -> ResultT:
-    """Run it on the event loop: for the simulator and for tests."""
+    """Run a blocking call directly on the event loop. The simulator and tests use this as their `RunBlocking`."""
     return call()
 
 
 def run_in_daemon_thread(call: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
-    """For a rare call that may hang: it takes no thread from a pool, and does not keep the process from ending."""
+    """Run a blocking call in a new daemon thread, and return a future for its result.
+
+    Use this for rare calls that may hang. It occupies no pool thread, and does not keep the process from exiting.
+    """
     outcome: Future[ResultT] = Future()
     outcome.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
             outcome.set_result(call())
-        except Exception as error:  # noqa: BLE001 - it goes to the caller
+        except Exception as error:  # noqa: BLE001 - the caller receives it through the future
             outcome.set_exception(error)
 
     threading.Thread(target=run, name="handler-call", daemon=True).start()
@@ -63,7 +70,7 @@ def run_in_daemon_thread(call: Callable[[], ResultT]) -> asyncio.Future[ResultT]
 
 
 class OneAtATime:
-    """A `RunBlocking` that occupies one thread at most, even if a call hangs and its callers give up and come again."""
+    """A `RunBlocking` that serializes its calls, so it uses at most one thread even if a call hangs and is retried."""
 
     def __init__(self, run_blocking: RunBlocking) -> None:
         self._run_blocking = run_blocking
@@ -77,14 +84,15 @@ class OneAtATime:
 
 
 class Inbox:
-    """Receives the answers to gathered calls: each call's number, and what it returned or else raised.
+    """Collects the outcomes of calls that were passed to `GatheredCalls.add`, as (number, result, exception) tuples.
 
-    It is used in a `with` block. Calls that have not begun by its end are not run.
+    Use it as a context manager. Calls that have not started when the block ends are skipped.
     """
 
     def __init__(self) -> None:
         self.is_open = True
         self.expected = 0
+        """The number of added calls whose outcome has not been taken yet."""
         self._answers: list[_Answer] = []
         self._arrived = asyncio.Event()
 
@@ -100,7 +108,7 @@ class Inbox:
         self._answers.append(answer)
 
     async def take(self) -> list[_Answer]:
-        """Wait for at least one answer."""
+        """Wait until at least one outcome has arrived, then remove and return all outcomes."""
         await self._arrived.wait()
         self._arrived.clear()
         answers = self._answers
@@ -110,16 +118,16 @@ class Inbox:
 
 
 class GatheredCalls(Generic[SharedT]):
-    """Runs short blocking calls in sequence, up to `calls_per_hop` in a hop, with `HOPS_MAX` hops at once.
+    """Runs short blocking calls in batches called *hops*. Each hop runs up to `calls_per_hop` calls on one thread.
 
-    For a call of a hundred microseconds, a hop of its own would cost more than the call, and a second thread would only
-    compete for the interpreter. So a further hop starts only if those that run are slow. A slow hop keeps just the call
-    that it is in: those before it get their answers, and those after it go to another hop. With one call for each hop,
-    calls count as slow from the start.
+    For a call of a hundred microseconds, switching to a thread would cost more than the call, and a second thread would
+    only compete for the GIL. So another hop starts only if all running hops are slow, up to `HOPS_MAX`. A slow hop
+    keeps only its current call: the finished calls are answered, and the waiting calls move to another hop. If
+    `calls_per_hop` is 1, every hop counts as slow from the start.
 
-    Each call receives the value of the context manager `shared`, which is entered once for each hop, in its thread.
-    `afterwards` gets that value last, while the answers of a quick hop are already in use. An instance can be made
-    without a loop, and is used on one loop.
+    The context manager `shared` is entered once per hop, in the hop's thread, and each call receives its value.
+    `afterwards` receives that value at the end, when the results of a quick hop may already be in use. An instance can
+    be created without an event loop, and must be used on one loop only.
     """
 
     def __init__(
@@ -135,7 +143,7 @@ class GatheredCalls(Generic[SharedT]):
         self._calls_per_hop = calls_per_hop
         self._waiting: deque[_Waiting[SharedT]] = deque()
         self._hops: dict[_Hop[SharedT], asyncio.Task[None]] = {}
-        self._pump_scheduled = False
+        self._is_start_scheduled = False
 
     async def __call__(self, call: Callable[[SharedT], ResultT], /) -> ResultT:
         with Inbox() as inbox:
@@ -146,95 +154,110 @@ class GatheredCalls(Generic[SharedT]):
         return cast("ResultT", result)
 
     def add(self, call: Callable[[SharedT], object], inbox: Inbox, number: int) -> None:
-        """Run the call soon, and put its answer into the inbox."""
+        """Queue a call. Its outcome is put into `inbox`, labelled with `number`."""
         inbox.expected += 1
         self._waiting.append((call, inbox, number))
-        if not self._pump_scheduled:
-            self._pump_scheduled = True
-            asyncio.get_running_loop().call_soon(self._pump)
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_hops)
 
-    def _pump(self) -> None:
-        self._pump_scheduled = False
+    def _start_hops(self) -> None:
+        """Start hops for the waiting calls, unless a running hop is still fast or `HOPS_MAX` hops are running."""
+        self._is_start_scheduled = False
         while self._waiting and len(self._hops) < HOPS_MAX:
             if not all(hop.is_slow for hop in self._hops):
                 return
             hop = _Hop(self._waiting.popleft() for _ in range(min(len(self._waiting), self._calls_per_hop)))
             hop.is_slow = self._calls_per_hop == 1
-            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run(hop))
-            task.add_done_callback(partial(self._ended, hop))
+            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_hop(hop))
+            task.add_done_callback(partial(self._on_hop_done, hop))
 
-    async def _run(self, hop: "_Hop[SharedT]") -> None:
+    async def _run_hop(self, hop: "_Hop[SharedT]") -> None:
+        """Run a hop in a thread, and deliver its results.
+
+        If the hop is slow, requeue the calls that have not started.
+        """
         running: asyncio.Future[None] | None = None
         try:
             trip = self._run_blocking(partial(hop.run, self._shared, self._afterwards))
             running = asyncio.ensure_future(trip)
-            if running is trip and len(self._hops) == 1:  # it was a future, so a thread has it already
+            is_submitted = running is trip  # A future, unlike a coroutine, is already in the thread pool.
+            if is_submitted and len(self._hops) == 1:
                 hop.ended.wait(len(hop.unanswered) * STAND_BACK_S)
                 if hop.ended.is_set():
-                    hop.hand_out()
-            while not (await asyncio.wait([running], timeout=CHECK_EVERY_S))[0]:
-                if hop.hand_out() < CALLS_PER_CHECK_MIN:
+                    hop.deliver_results()
+            while True:
+                done, _ = await asyncio.wait([running], timeout=CHECK_EVERY_S)
+                if done:
+                    break
+                if hop.deliver_results() < CALLS_PER_CHECK_MIN:
                     hop.is_slow = True
-                    self._waiting.extendleft(hop.take_back())
-                    self._pump()
+                    self._waiting.extendleft(hop.remove_unstarted_calls())
+                    self._start_hops()
             running.result()
         except BaseException as failure:
             if running is not None:
                 running.cancel()
             hop.fail(RuntimeError(f"blocking calls cannot be run: {failure!r}"))
             raise
-        hop.hand_out()
+        hop.deliver_results()
 
-    def _ended(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
+    def _on_hop_done(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
         del self._hops[hop]
         if not task.cancelled():
-            task.exception()  # mark it as retrieved: every waiter has received it
-        self._pump()
+            task.exception()  # Mark the exception as retrieved. Every waiting caller has already received an error.
+        self._start_hops()
 
 
 class _Hop(Generic[SharedT]):
-    """The calls of one hop. `run` is for its thread, and the rest for the loop. They share only deques."""
+    """A list of calls that one thread runs in sequence.
+
+    `run` is called in that thread, and all other methods on the event loop. The two sides share data only through
+    deques.
+    """
 
     def __init__(self, calls: Iterable[_Waiting[SharedT]]) -> None:
         self.is_slow = False
         self.ended = threading.Event()
         self.unanswered = deque(calls)
-        """The loop's own list of the calls, in their order."""
-        self._later = self.unanswered.copy()
-        self._first = self._later.popleft()
-        """It is never taken back, so that each hop makes progress, however long it waits for a thread."""
+        """The calls whose outcomes have not been delivered yet, in order. Only the event loop uses this list."""
+        self._unstarted = self.unanswered.copy()
+        self._first = self._unstarted.popleft()
+        """The first call. It is never requeued, so every hop makes progress however long it waits for a thread."""
         self._answers: deque[_Answer] = deque()
 
     def run(self, enter: Callable[[], AbstractContextManager[SharedT]], afterwards: Callable[[SharedT], None]) -> None:
         with enter() as shared:
-            for call, inbox, number in chain([self._first], _drain(self._later.popleft)):
+            for call, inbox, number in chain([self._first], _drain(self._unstarted.popleft)):
                 try:
                     self._answers.append((number, call(shared) if inbox.is_open else None, None))
-                except Exception as error:  # noqa: BLE001 - it goes to this call's caller, and must not end the hop
+                except Exception as error:  # noqa: BLE001 - the caller receives it, and the other calls must run
                     self._answers.append((number, None, error))
         self.ended.set()
         afterwards(shared)
 
-    def take_back(self) -> list[_Waiting[SharedT]]:
-        """Remove the calls that have not begun, and return them, the last one first."""
-        return [self.unanswered.pop() for _ in _drain(self._later.pop)]
+    def remove_unstarted_calls(self) -> list[_Waiting[SharedT]]:
+        """Remove the calls that have not started, and return them in reverse order."""
+        return [self.unanswered.pop() for _ in _drain(self._unstarted.pop)]
 
-    def hand_out(self) -> int:
-        """Give out the answers so far, and return their number."""
+    def deliver_results(self) -> int:
+        """Put the outcomes of the finished calls into their inboxes, and return how many there were."""
         answers = list(_drain(self._answers.popleft))
         for answer in answers:
-            self.unanswered.popleft()[1].put(answer)
+            _, inbox, _ = self.unanswered.popleft()
+            inbox.put(answer)
         return len(answers)
 
     def fail(self, error: Exception) -> None:
-        self.hand_out()
-        self._later.clear()
+        """Deliver the outcomes of the finished calls, and fail all other calls with `error`."""
+        self.deliver_results()
+        self._unstarted.clear()
         for _, inbox, number in self.unanswered:
             inbox.put((number, None, error))
 
 
 def _drain(pop: Callable[[], ResultT]) -> Iterator[ResultT]:
-    """Pop from a deque until it is empty. Another thread may do the same meanwhile."""
+    """Yield items by calling a deque's `pop` until the deque is empty. Another thread may pop concurrently."""
     with suppress(IndexError):
         while True:
             yield pop()

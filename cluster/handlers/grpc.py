@@ -1,13 +1,13 @@
-"""The `grpc` handler: turns an attempt into one call to a service that implements `garbagetruck.v1.CleanupHandler`.
+"""The `grpc` handler, which makes one call per attempt to a service that implements `garbagetruck.v1.CleanupHandler`.
 
 Invariants:
 
 - A client chooses only a path.
-- Only a response counts as success, never a status code.
-- An attempt sends its call once (I8), within the attempt's time, to an allowed address (services.py).
-- Credentials are sent only over TLS, unless the operator asks for plaintext. No error contains one.
+- Only a response message can report success. An error status, even NOT_FOUND, never does.
+- An attempt sends its call once (I8), before its deadline, and only to an allowed address (see services.py).
+- Credentials are sent only over TLS, unless the operator enables plaintext. No error contains a credential.
 
-Only the service can fence. The call carries token, generation and idempotency key for that.
+Only the service can fence, so each call carries the fencing token, the generation and the idempotency key.
 
 Must not know: what the service does.
 """
@@ -36,9 +36,9 @@ from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, 
 from garbagetruck.cluster.handlers.services import AddressRefusedError, Resolve, secrets_in, shown
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
+    find_secret,
     read_options,
     refuse_empty_secret,
-    secret_at,
     store_options,
 )
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
@@ -47,16 +47,16 @@ from garbagetruck.v1.cleanup_handler_pb2_grpc import CleanupHandlerStub
 # -- Options -----------------------------------------------------------------------------------------------------------
 
 METADATA_MAX = 32
-_KEY = re.compile(r"[0-9a-z_.-]{1,128}")  # as gRPC's HTTP/2 protocol says of ASCII metadata
+_KEY = re.compile(r"[0-9a-z_.-]{1,128}")  # gRPC's HTTP/2 protocol allows these characters in metadata keys.
 
 
 class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
     """The options of a `grpc` handler."""
 
     address: str
-    """Where the service is: `host:port`."""
+    """The address of the service, as `host:port`."""
     metadata: dict[str, str] = msgspec.field(default_factory=dict)
-    """Sent with each call, a credential for example."""
+    """Extra metadata to send with each call, such as credentials."""
     insecure_plaintext: bool = False
     """Whether to connect without TLS, so that anyone on the network can read and change calls."""
     health: bool = True
@@ -64,30 +64,30 @@ class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
 
     @property
     def host_and_port(self) -> tuple[str, int]:
-        """Host and port, for an `address` that was checked."""
+        """The host and port of the service. `address` must already have been validated."""
         return split_address(self.address)
 
 
 def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOptions:
-    """Read and check the options. Raises `HandlerSettingsError`."""
-    read = read_options(handler, options, GrpcOptions)
+    """Parse and validate the options of a `grpc` handler. Raises `HandlerSettingsError`."""
+    parsed = read_options(handler, options, GrpcOptions)
     refuse_empty_secret(handler, options, "tls", "authority")
-    _check_address(handler, read)
-    if len(read.metadata) > METADATA_MAX:
+    _check_address(handler, parsed)
+    if len(parsed.metadata) > METADATA_MAX:
         raise HandlerSettingsError(handler, "metadata", "are too many", f"name at most {METADATA_MAX}")
-    for key, value in read.metadata.items():
+    for key, value in parsed.metadata.items():
         option = f"metadata.{key}"
         if not _KEY.fullmatch(key) or key.endswith("-bin"):
             remedy = "use small letters, digits, `_`, `.` and `-`, and no name that ends in -bin"
             raise HandlerSettingsError(handler, option, "is not a valid key for text metadata", remedy)
         if key.startswith("grpc-") or key in ("te", "user-agent", "content-type", "host"):
             raise HandlerSettingsError(handler, option, "is set by gRPC itself", "leave it out")
-        services.check_sendable(handler, option, value)
-    services.check_tls(handler, read.tls)
-    if read.tls != services.TlsOptions() and read.insecure_plaintext:
+        services.check_header_value(handler, option, value)
+    services.check_tls(handler, parsed.tls)
+    if parsed.tls != services.TlsOptions() and parsed.insecure_plaintext:
         remedy = "remove `insecure_plaintext`, or the table `tls`"
         raise HandlerSettingsError(handler, "tls", "is given together with `insecure_plaintext`", remedy)
-    return read
+    return parsed
 
 
 def _check_address(handler: str, options: GrpcOptions) -> None:
@@ -97,7 +97,9 @@ def _check_address(handler: str, options: GrpcOptions) -> None:
         host, _ = split_address(options.address)
     except AddressError:
         raise refusal from None
-    if "[" in host or "]" in host or (":" in host and not options.address.startswith("[")):
+    has_stray_bracket = "[" in host or "]" in host
+    is_unbracketed_ipv6 = ":" in host and not options.address.startswith("[")
+    if has_stray_bracket or is_unbracketed_ipv6:
         raise refusal
     services.check_host(handler, "address", host, options.allow_addresses, remedy)
 
@@ -110,9 +112,12 @@ RECONNECT_MS_MIN = 250
 RECONNECT_MS_MAX = 5_000
 HEALTH_TIMEOUT_S = 3.0
 IDLE_KEEPALIVE_MS = 360_000
-"""By default a gRPC server allows one ping in five minutes, and closes a connection that sends more."""
+"""The interval between keepalive pings.
+
+By default a gRPC server allows one ping in five minutes, and closes a connection that sends more.
+"""
 KEEPALIVE_TIMEOUT_MS = 5_000
-"""A connection is dropped if a ping during a call gets no answer in this time: the server may be gone."""
+"""How long to wait for the response to a keepalive ping during a call, before dropping the connection."""
 
 SERVICE = "garbagetruck.v1.CleanupHandler"
 _HEALTH_REQUEST = health_pb2.HealthCheckRequest(service=SERVICE)
@@ -121,26 +126,32 @@ Options = list[tuple[str, str | int]]
 Metadata = tuple[tuple[str, str], ...]
 
 
-def target_of(addresses: Sequence[str], port: int) -> str:
-    """Build a gRPC target from the addresses that have the same family as the first."""
-    six = ":" in addresses[0]
-    same = [each for each in addresses if (":" in each) == six]
-    places = [f"[{each.replace('%', '%25')}]:{port}" if six else f"{each}:{port}" for each in same]
-    return f"{'ipv6' if six else 'ipv4'}:{','.join(places)}"
+def build_grpc_target(addresses: Sequence[str], port: int) -> str:
+    """Build a gRPC target string from the addresses that have the same IP version as the first address."""
+    if ":" in addresses[0]:
+        escaped = [each.replace("%", "%25") for each in addresses if ":" in each]
+        return "ipv6:" + ",".join(f"[{each}]:{port}" for each in escaped)
+    return "ipv4:" + ",".join(f"{each}:{port}" for each in addresses if ":" not in each)
 
 
 def channel_options(options: GrpcOptions, *, direct: bool = False) -> Options:
-    """How a channel behaves. A `direct` one uses the first address that it can reach, whatever its health is."""
+    """Return the gRPC options for a channel to the service.
+
+    A `direct` channel uses the first address that it can reach, without load balancing or health checks.
+    """
     host, port = options.host_and_port
-    host = options.tls.server_name or host  # gRPC compares a certificate with both, authority and override
+    # gRPC checks the certificate against both the authority and the name override, so both must use this name.
+    host = options.tls.server_name or host
+    authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     policy: dict[str, object] = {"loadBalancingConfig": [{"round_robin": {}}]}
     if options.health:
         policy["healthCheckConfig"] = {"serviceName": SERVICE}
-    made: Options = [
-        ("grpc.default_authority", f"[{host}]:{port}" if ":" in host else f"{host}:{port}"),
+    service_config = {} if direct else policy
+    arguments: Options = [
+        ("grpc.default_authority", authority),
         ("grpc.enable_http_proxy", 0),
         ("grpc.enable_retries", 0),
-        ("grpc.service_config", json.dumps({} if direct else policy)),
+        ("grpc.service_config", json.dumps(service_config)),
         ("grpc.service_config_disable_resolution", 1),
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.max_receive_message_length", ANSWER_BYTES_MAX),
@@ -153,22 +164,25 @@ def channel_options(options: GrpcOptions, *, direct: bool = False) -> Options:
         ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ]
     if not options.insecure_plaintext:
-        made.append(("grpc.ssl_target_name_override", host))
-    return made
+        arguments.append(("grpc.ssl_target_name_override", host))
+    return arguments
 
 
 def lacks_health_service(code: grpc.StatusCode) -> bool:
-    """Whether a health check failed because the server has no health, or none for our service. That is healthy."""
+    """Return True if a health check failed only because the server does not implement it for our service.
+
+    Such a server is treated as healthy.
+    """
     return code in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND)
 
 
 @dataclass(frozen=True, slots=True)
 class _Channels:
-    """The channels to one set of addresses."""
+    """A load-balanced channel and a fallback channel to the same set of addresses."""
 
     channel: grpc.aio.Channel
     direct: grpc.aio.Channel
-    """Connects only when it is used: while `channel` has found no healthy server."""
+    """The fallback channel, without health checks. It connects only while `channel` has found no healthy server."""
     addresses: frozenset[str]
 
     async def close(self) -> None:
@@ -176,13 +190,11 @@ class _Channels:
         await self.direct.close()
 
 
-async def _healthy(opened: _Channels, metadata: Metadata, within_s: float) -> grpc.aio.Channel:
-    """Choose the channel that leads to a healthy server.
+async def _choose_healthy_channel(opened: _Channels, metadata: Metadata, within_s: float) -> grpc.aio.Channel:
+    """Return a channel to a healthy server. If there is none, return a channel on which calls fail with the reason.
 
-    If there is none, a call on the result fails with the reason.
-
-    gRPC's own health check rejects a server that does not know the service's name or needs metadata. So while it finds
-    no healthy server, one is asked directly.
+    gRPC's built-in health check rejects a server that does not know the service's name, or that requires metadata. So
+    while the load-balanced channel has no healthy server, this function checks one over the direct channel.
     """
     if opened.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
         return opened.channel
@@ -195,9 +207,10 @@ async def _healthy(opened: _Channels, metadata: Metadata, within_s: float) -> gr
 
 
 async def _check_connection(channel: grpc.aio.Channel, metadata: Metadata, within_s: float) -> None:
-    """Raise `AioRpcError` with the reason if the channel fails to connect within this time.
+    """Wait up to `within_s` for the channel to connect, and raise `AioRpcError` with the reason if connecting fails.
 
-    The status of a call does not tell whether it was sent, so a harmless one obtains the reason.
+    The status of a failed call does not show whether the call was sent. So the reason is obtained with a health check,
+    which is harmless, before any cleanup request is sent.
     """
     connecting = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
     with contextlib.suppress(TimeoutError):
@@ -216,7 +229,7 @@ async def _check_connection(channel: grpc.aio.Channel, metadata: Metadata, withi
 
 # -- The handler -------------------------------------------------------------------------------------------------------
 
-_FOR_GOOD = frozenset(
+_PERMANENT_FAILURE_CODES = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
         grpc.StatusCode.NOT_FOUND,
@@ -224,22 +237,25 @@ _FOR_GOOD = frozenset(
         grpc.StatusCode.OUT_OF_RANGE,
     }
 )
-_PUT_OFF = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED})
-"""Only with a `RetryInfo`: without one, gRPC itself gives these for an outage and for an answer that is too large."""
-_OF_TARGET = frozenset({grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.ABORTED})
+_RETRY_LATER_CODES = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED})
+"""The status codes that mean "retry later", but only if the status includes a `RetryInfo`.
+
+Without one, they may come from gRPC itself, which uses them for an outage and for a response that is too large.
+"""
+_TARGET_SPECIFIC_CODES = frozenset({grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.ABORTED})
 
 
 class GrpcHandler(services.ServiceHandler[GrpcOptions]):
-    """Calls a service at its current addresses, once for each attempt. `clock_s` is monotonic.
+    """A handler that calls a gRPC service once per attempt. `clock_s` must be a monotonic clock.
 
-    gRPC gets checked addresses, so it resolves nothing and uses no proxy. The host name serves as the authority, and
-    the certificate must match it.
+    The handler resolves and checks the addresses itself, so gRPC performs no DNS lookup and uses no proxy. The host
+    name is used as the authority, and the server's certificate must match it.
     """
 
     scheme: ClassVar[str] = "grpc"
 
     _credentials: grpc.ChannelCredentials | None
-    """None for plaintext."""
+    """The TLS credentials for new channels, or None for plaintext."""
     _channels: Replaceable[_Channels] | None = None
     _resolved_s = 0.0
 
@@ -251,24 +267,24 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
     def check(self) -> Sequence[str]:
         host, port = self._options.host_and_port
         try:
-            credentials = self._load()
-            addresses = self._allowed.checked(host, services.resolve_blocking(host, port))
+            credentials = self._load_credentials()
+            addresses = self._allowed.require_allowed(host, services.resolve_blocking(host, port))
         except (HandlerSettingsError, AddressRefusedError) as error:
             return [str(error)]
         except OSError as error:
             return [f"{host} cannot be resolved: {error}; correct `address`"]
         options = channel_options(self._options, direct=True)
-        target = target_of(addresses, port)
+        target = build_grpc_target(addresses, port)
         if credentials is None:
             channel = grpc.insecure_channel(target, options=options)
         else:
             channel = grpc.secure_channel(target, credentials, options=options)
         with channel:
-            return self._ask_health(channel)
+            return self._check_health(channel)
 
     @override
     async def start(self) -> None:
-        self._credentials = await self._run_blocking(self._load)
+        self._credentials = await self._run_blocking(self._load_credentials)
         self._resolving = asyncio.Lock()
 
     @override
@@ -280,10 +296,10 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        request = _request(self._name, "/".join(services.path_segments(call.parameters)), call)
+        request = _build_request(self._name, "/".join(services.path_segments(call.parameters)), call)
         try:
-            async with self._resolving:  # a resolver that does not answer is asked once, not by every attempt
-                channels = await self._current_channels()
+            async with self._resolving:  # The lock keeps concurrent attempts from all calling a hanging resolver.
+                channels = await self._refresh_channels()
         except AddressRefusedError as error:
             return CleanupResult.failed(str(error), untouched=True)
         except OSError as error:
@@ -292,7 +308,10 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         try:
             async with channels.use() as opened:
                 within_s = min(call.remaining_s() / 2, HEALTH_TIMEOUT_S)
-                channel = await _healthy(opened, self._metadata, within_s) if self._options.health else opened.channel
+                if self._options.health:
+                    channel = await _choose_healthy_channel(opened, self._metadata, within_s)
+                else:
+                    channel = opened.channel
                 await _check_connection(channel, self._metadata, min(call.remaining_s() / 4, HEALTH_TIMEOUT_S))
                 remaining_s = call.remaining_s()
                 if not call.may_proceed():
@@ -301,24 +320,26 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
                 sent = True
                 answer = await stub.CleanUp(request, timeout=remaining_s, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
-            code, again_in_s = error.code(), _retry_delay_s(error)
-            text = f"{self._options.address}: {code.name}{shown(error.details() or '', self._secrets())}"
-            if code in _PUT_OFF and again_in_s is not None:
+            code = error.code()
+            again_in_s = _parse_retry_delay_s(error)
+            text = f"{self._options.address}: {code.name}{shown(error.details() or '', self._secrets_to_redact())}"
+            if code in _RETRY_LATER_CODES and again_in_s is not None:
                 return CleanupResult.accepted(text, again_in_s=again_in_s, put_off=True)
             return CleanupResult.failed(
                 text,
-                retryable=code not in _FOR_GOOD,
+                retryable=code not in _PERMANENT_FAILURE_CODES,
                 again_in_s=again_in_s,
-                of_target=code in _OF_TARGET,
+                of_target=code in _TARGET_SPECIFIC_CODES,
                 untouched=not sent,
             )
-        return _result(answer, self._secrets())
+        return _response_to_result(answer, self._secrets_to_redact())
 
-    async def _current_channels(self) -> Replaceable[_Channels]:
-        """Resolve the name if the last answer is old, and replace the channels if the addresses have changed.
+    async def _refresh_channels(self) -> Replaceable[_Channels]:
+        """Return the channels to the service. Resolve its name again if needed, and reopen them if it has new
+        addresses.
 
-        Raises `AddressRefusedError`. If resolving fails, the previous addresses stay in use; without any it raises
-        `OSError`.
+        Raises `AddressRefusedError`. If resolving fails, the previous addresses stay in use. If there are no previous
+        addresses, the `OSError` is raised.
         """
         now_s = self._clock_s()
         if self._channels is not None and now_s - self._resolved_s < services.RESOLVED_FOR_S:
@@ -335,38 +356,41 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         self._resolved_s = now_s
         if self._channels is None or self._channels.value.addresses != frozenset(addresses):
             await self.stop()
-            opened = _Channels(self._channel(addresses), self._channel(addresses, direct=True), frozenset(addresses))
+            opened = _Channels(
+                self._open_channel(addresses), self._open_channel(addresses, direct=True), frozenset(addresses)
+            )
             self._channels = Replaceable(opened, _Channels.close)
         return self._channels
 
-    def _channel(self, addresses: Sequence[str], *, direct: bool = False) -> grpc.aio.Channel:
+    def _open_channel(self, addresses: Sequence[str], *, direct: bool = False) -> grpc.aio.Channel:
         _, port = self._options.host_and_port
-        target = target_of(addresses, port)
+        target = build_grpc_target(addresses, port)
         options = channel_options(self._options, direct=direct)
         if self._credentials is None:
             return grpc.aio.insecure_channel(target, options=options)
         return grpc.aio.secure_channel(target, self._credentials, options=options)
 
-    def _secrets(self) -> tuple[str, ...]:
+    def _secrets_to_redact(self) -> tuple[str, ...]:
         return secrets_in(self._options.metadata.values())
 
-    def _load(self) -> grpc.ChannelCredentials | None:
-        """Read the TLS files. Without an authority, gRPC trusts its own public ones."""
+    def _load_credentials(self) -> grpc.ChannelCredentials | None:
+        """Build the channel credentials from the TLS files. If no CA is configured, gRPC trusts its bundled CAs."""
         if self._options.insecure_plaintext:
             return None
-        services.load_context(self._name, self._options.tls)  # for its errors: gRPC does not report unusable files
+        services.load_context(self._name, self._options.tls)  # This reports unusable files, which gRPC does not.
         pems = services.read_pems(self._name, self._options.tls)
         return grpc.ssl_channel_credentials(pems.get("authority"), pems.get("key"), pems.get("certificate"))
 
-    def _ask_health(self, channel: grpc.Channel) -> Sequence[str]:
+    def _check_health(self, channel: grpc.Channel) -> Sequence[str]:
+        """Run a blocking health check, and return the problems that it finds."""
         address = self._options.address
-        health: Any = health_pb2_grpc.HealthStub(channel)  # its type stubs cover only asynchronous calls
+        health: Any = health_pb2_grpc.HealthStub(channel)  # The type stubs cover only asynchronous calls.
         try:
             answer = health.Check(_HEALTH_REQUEST, timeout=services.CHECK_TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
             if lacks_health_service(error.code()):
                 return ()
-            reason = f"{error.code().name}{shown(error.details() or '', self._secrets())}"
+            reason = f"{error.code().name}{shown(error.details() or '', self._secrets_to_redact())}"
             return [f"{address} cannot be reached: {reason}; start the service, or correct `address` or `tls`"]
         if self._options.health and answer.status != health_pb2.HealthCheckResponse.SERVING:
             return [f"{address} fails its health check; find out why, or set `health = false`"]
@@ -379,26 +403,32 @@ def grpc_handlers(
     resolve: Resolve = services.resolve_by_system,
     monotonic_s: Callable[[], float] = time.monotonic,
 ) -> Callable[[Mapping[str, object], str], GrpcHandler]:
-    """The factory of `grpc` handlers. It raises `HandlerSettingsError`."""
+    """Return the factory for `grpc` handlers. The factory raises `HandlerSettingsError` for invalid options."""
 
-    def make(options: Mapping[str, object], name: str) -> GrpcHandler:
-        read = read_grpc_options(name, options)
-        return GrpcHandler(name, read, run_blocking, resolve, clock_s=monotonic_s, store=_store_of(name, read, options))
+    def create_handler(options: Mapping[str, object], name: str) -> GrpcHandler:
+        parsed = read_grpc_options(name, options)
+        return GrpcHandler(
+            name, parsed, run_blocking, resolve, clock_s=monotonic_s, store=_describe_store(name, parsed, options)
+        )
 
-    return make
+    return create_handler
 
 
-def _store_of(name: str, read: GrpcOptions, given: Mapping[str, object]) -> Store:
-    """The name is a part of the place, since one service may serve several handlers, and tells them apart by it."""
-    host, port = read.host_and_port
+def _describe_store(name: str, parsed: GrpcOptions, given: Mapping[str, object]) -> Store:
+    """Describe the service as a `Store`.
+
+    The location includes the handler's name, because one service may serve several handlers, and tell them apart by
+    name.
+    """
+    host, port = parsed.host_and_port
     options = store_options(
-        metadata={key: value for key, value in read.metadata.items() if not secret_at(given, "metadata", key)},
-        server_name=read.tls.other_name_than(host),
+        metadata={key: value for key, value in parsed.metadata.items() if not find_secret(given, "metadata", key)},
+        server_name=parsed.tls.server_name_override(host),
     )
     return Store("", f"{services.place_of(host, port)} as {name}", f"{GrpcHandler.scheme}:/{name}", options)
 
 
-def _request(handler: str, path: str, call: CleanupCall) -> wire.CleanUpRequest:
+def _build_request(handler: str, path: str, call: CleanupCall) -> wire.CleanUpRequest:
     return wire.CleanUpRequest(
         handler=handler,
         path=path,
@@ -412,8 +442,8 @@ def _request(handler: str, path: str, call: CleanupCall) -> wire.CleanUpRequest:
     )
 
 
-def _retry_delay_s(error: grpc.aio.AioRpcError) -> float | None:
-    """What the status's `RetryInfo` says, within the bounds; None without one that can be read."""
+def _parse_retry_delay_s(error: grpc.aio.AioRpcError) -> float | None:
+    """Return the clamped retry delay from the error's `RetryInfo`, or None if there is no valid `RetryInfo`."""
     details = (error.trailing_metadata() or grpc.aio.Metadata()).get("grpc-status-details-bin")
     if not isinstance(details, bytes):
         return None
@@ -422,28 +452,30 @@ def _retry_delay_s(error: grpc.aio.AioRpcError) -> float | None:
         found = any(each.Unpack(retry) for each in status_pb2.Status.FromString(details).details)
     except DecodeError:
         return None
-    return services.again_in(retry.retry_delay.seconds + retry.retry_delay.nanos / 1e9) if found else None
+    if not found:
+        return None
+    return services.clamp_retry_delay(retry.retry_delay.seconds + retry.retry_delay.nanos / 1e9)
 
 
-def _result(answer: wire.CleanUpResponse, secrets: Sequence[str]) -> CleanupResult:
-    said = shown(answer.reason, secrets)
-    again_in_s = services.again_in(answer.retry_after_ms / 1_000) if answer.retry_after_ms > 0 else None
+def _response_to_result(answer: wire.CleanUpResponse, secrets: Sequence[str]) -> CleanupResult:
+    detail = shown(answer.reason, secrets)
+    again_in_s = services.clamp_retry_delay(answer.retry_after_ms / 1_000) if answer.retry_after_ms > 0 else None
     match answer.outcome:
         case wire.CLEAN_UP_OUTCOME_DONE:
             return CleanupResult.done()
         case wire.CLEAN_UP_OUTCOME_ALREADY_GONE:
             return CleanupResult.already_gone()
         case wire.CLEAN_UP_OUTCOME_ACCEPTED:
-            return CleanupResult.accepted(f"the service has yet to carry it out{said}", again_in_s=again_in_s)
+            return CleanupResult.accepted(f"the service has yet to carry it out{detail}", again_in_s=again_in_s)
         case wire.CLEAN_UP_OUTCOME_GOES_ON:
-            return CleanupResult.goes_on(f"the service has removed a part{said}")
+            return CleanupResult.goes_on(f"the service has removed a part{detail}")
         case wire.CLEAN_UP_OUTCOME_FAILED_PERMANENTLY:
             return CleanupResult.failed(
-                f"the service refuses permanently{said}", retryable=False, of_target=answer.of_target
+                f"the service refuses permanently{detail}", retryable=False, of_target=answer.of_target
             )
         case wire.CLEAN_UP_OUTCOME_RETRY_LATER:
             return CleanupResult.failed(
-                f"the service asks for a later retry{said}", again_in_s=again_in_s, of_target=answer.of_target
+                f"the service asks for a later retry{detail}", again_in_s=again_in_s, of_target=answer.of_target
             )
         case unknown:
-            return CleanupResult.failed(f"the service answered with outcome {unknown}{said}")
+            return CleanupResult.failed(f"the service answered with outcome {unknown}{detail}")

@@ -1,16 +1,16 @@
-"""The `http` handler: turns an attempt into one request for a deletion below the configured base address.
+"""The `http` handler, which sends one HTTP request per attempt to delete a path below the configured base URL.
 
 Invariants:
 
-- A client chooses only a path below the base, as plain text that is encoded here.
-- The base is unambiguous, and has no credentials, query or fragment. No two handlers reach the same paths.
-- Connections go only to allowed addresses (services.py), and no redirect is followed.
-- Options cannot inject a header or override the handler's own. No error contains a header's value.
-- At most `ANSWER_BYTES_MAX` of a body are read, for at most `ANSWER_TIMEOUT_S`.
+- A client chooses only a path below the base URL. The client gives plain text, and this module URL-encodes it.
+- The base URL is unambiguous, and has no credentials, query or fragment. No two handlers reach the same paths.
+- Connections go only to allowed addresses (see services.py), and redirects are not followed.
+- Options cannot inject a header or override one that the handler sets. No error contains a header's value.
+- At most `ANSWER_BYTES_MAX` of a response body are read, for at most `ANSWER_TIMEOUT_S`.
 
-Only the service can fence: a request of a paused leader, or a delayed one, may arrive after a later one. So each
-request carries token, generation and idempotency key. A service that ignores them is safe only if it never reuses a
-path that was cleaned.
+Only the service can fence, because a delayed request, or one from a paused leader, may arrive after a newer request.
+So each request carries the fencing token, the generation and the idempotency key. A service that ignores them is safe
+only if it never reuses a path that was cleaned.
 
 Must not know: what the service does.
 """
@@ -41,15 +41,15 @@ from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, 
 from garbagetruck.cluster.handlers.services import PORTS, AddressRefusedError, Resolve, secrets_in, shown
 from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
+    find_secret,
     read_options,
     refuse_empty_secret,
-    secret_at,
     store_options,
 )
 
 # -- Signatures --------------------------------------------------------------------------------------------------------
-# A signature proves that a node of the cluster sent the request, and when. It covers everything that a service decides
-# by: method, path, the handler's own headers, body and time. docs/reference/handlers/http.md shows how to verify it.
+# A signature proves that a node of the cluster sent the request, and when. It covers everything that a service acts on:
+# the method, path, `SIGNED_HEADERS`, body and time. docs/reference/handlers/http.md shows how to verify it.
 
 SECRET_BYTES_MIN = 16
 TIMESTAMP = "GarbageTruck-Timestamp"
@@ -67,10 +67,13 @@ SIGNED_HEADERS = (
 )
 
 
-def signed_headers(
+def sign_headers(
     secret: str, *, now_s: float, method: str, path: str, headers: Mapping[str, str], body: bytes
 ) -> dict[str, str]:
-    """`headers` with time and signature. `path` is as it is sent, encoded; `now_s` counts from 1970."""
+    """Return `headers` with a timestamp and an HMAC signature of the request added.
+
+    `path` must be URL-encoded exactly as it is sent. `now_s` is the Unix time.
+    """
     stamped = {**headers, TIMESTAMP: str(int(now_s))}
     lines = (VERSION, method, path, *(stamped[name] for name in SIGNED_HEADERS), hashlib.sha256(body).hexdigest())
     digest = hmac.new(secret.encode(), "\n".join(lines).encode(), hashlib.sha256).hexdigest()
@@ -82,82 +85,85 @@ def signed_headers(
 HEADERS_MAX = 32
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")  # RFC 9110 section 5.6.2
 SAFE_IN_SEGMENT = ":@~"
-"""Characters of a segment that are sent unencoded, besides letters, digits, `-`, `.` and `_`.
+"""The characters that are not URL-encoded in a path segment, besides letters, digits, `-`, `.` and `_`.
 
 RFC 3986 section 3.3 allows more, but many services read `+` as a space, and drop what follows a `;`.
 """
 SAFE_IN_HEADER = "!$&'()*,;=:@~"
-"""The same for names that are sent in headers."""
+"""The characters that are not URL-encoded when a namespace or resource name is sent in a header."""
 _PLAIN_IN_BASE = "!$&'()*+,;=:@~/"
-_OURS = frozenset(
+_RESERVED_HEADERS = frozenset(
     {"host", "content-length", "content-type", "transfer-encoding", "connection", "upgrade", "expect", "trailer", "te"}
     | {name.lower() for name in SIGNED_HEADERS}
 )
-OUR_PREFIX = "garbagetruck-"
+RESERVED_HEADER_PREFIX = "garbagetruck-"
 
 
 class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
     """The options of an `http` handler."""
 
     base_url: str
-    """Where requests go: a client's path is appended. `https://host[:port][/path]`, or `http://`."""
+    """The URL to which a client's path is appended: `https://host[:port][/path]`, or the same with `http://`."""
     method: Literal["DELETE", "POST"] = "DELETE"
     headers: dict[str, str] = msgspec.field(default_factory=dict)
-    """Sent with each request, a credential for example."""
+    """Extra headers to send with each request, such as credentials."""
     signing_secret: str = ""
     """The key that signs requests, shared with the service. If it is empty, they are not signed."""
     answer_header: str = ""
-    """A header that the service sets. An answer without it counts as a proxy's. Empty: any answer counts."""
+    """The name of a header that the service sets in every response, or "" to trust all responses.
+
+    A response without the header is assumed to come from a proxy, and fails the attempt.
+    """
 
     @property
     def host_and_port(self) -> tuple[str, int]:
-        """Host and port of the service, for a `base_url` that was checked."""
+        """The host and port of the service. `base_url` must already have been validated."""
         parts = urlsplit(self.base_url)
         assert parts.hostname, "it was checked"
         return parts.hostname, parts.port or PORTS[parts.scheme]
 
     @property
     def base_path(self) -> str:
-        """The path that clients' paths are appended to, without a slash at its end."""
+        """The path part of `base_url`, without a trailing slash."""
         return urlsplit(self.base_url.rstrip("/")).path
 
     @property
-    def encrypted(self) -> bool:
+    def uses_tls(self) -> bool:
         return self.base_url.lower().startswith("https:")
 
 
 def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOptions:
-    """Read and check the options. Raises `HandlerSettingsError`."""
-    read = read_options(handler, options, HttpOptions)
+    """Parse and validate the options of an `http` handler. Raises `HandlerSettingsError`."""
+    parsed = read_options(handler, options, HttpOptions)
     for keys in (["signing_secret"], ["answer_header"], ["tls", "authority"]):
         refuse_empty_secret(handler, options, *keys)
-    _check_base(handler, read.base_url, read.allow_addresses)
-    if len(read.headers) > HEADERS_MAX:
+    _check_base_url(handler, parsed.base_url, parsed.allow_addresses)
+    if len(parsed.headers) > HEADERS_MAX:
         raise HandlerSettingsError(handler, "headers", "are too many", f"name at most {HEADERS_MAX}")
     seen: set[str] = set()
-    for name, value in read.headers.items():
+    for name, value in parsed.headers.items():
         option = f"headers.{name}"
         if not _TOKEN.fullmatch(name):
             raise HandlerSettingsError(handler, option, "is not a header's name", "use letters, digits and dashes")
-        if name.lower() in _OURS or name.lower().startswith(OUR_PREFIX):
+        if name.lower() in _RESERVED_HEADERS or name.lower().startswith(RESERVED_HEADER_PREFIX):
             raise HandlerSettingsError(handler, option, "is set by the handler itself", "leave it out")
         if name.lower() in seen:
             raise HandlerSettingsError(handler, option, "is named twice", "name it once")
         seen.add(name.lower())
-        services.check_sendable(handler, option, value)
-    if read.answer_header and not _TOKEN.fullmatch(read.answer_header):
+        services.check_header_value(handler, option, value)
+    if parsed.answer_header and not _TOKEN.fullmatch(parsed.answer_header):
         raise HandlerSettingsError(handler, "answer_header", "is not a header's name", "use letters, digits and dashes")
-    if read.signing_secret:
-        services.check_sendable(handler, "signing_secret", read.signing_secret)
-    services.check_tls(handler, read.tls)
-    if read.tls != services.TlsOptions() and not read.encrypted:
+    if parsed.signing_secret:
+        services.check_header_value(handler, "signing_secret", parsed.signing_secret)
+    services.check_tls(handler, parsed.tls)
+    if parsed.tls != services.TlsOptions() and not parsed.uses_tls:
         raise HandlerSettingsError(
             handler, "tls", "is set, but the address is not https", "write https:// in `base_url`"
         )
-    return read
+    return parsed
 
 
-def _check_base(handler: str, base_url: str, allow_addresses: Sequence[str]) -> None:
+def _check_base_url(handler: str, base_url: str, allow_addresses: Sequence[str]) -> None:
     remedy = "write https://host[:port][/path], and credentials as headers"
     parts = services.split_url(handler, "base_url", base_url, remedy)
     if parts.username is not None or parts.password is not None:
@@ -168,8 +174,9 @@ def _check_base(handler: str, base_url: str, allow_addresses: Sequence[str]) -> 
     if not base_url.isprintable() or " " in base_url:
         raise HandlerSettingsError(handler, "base_url", "holds spaces or control characters", remedy)
     # The path must be canonically encoded, or the signed path would differ from the one that is sent.
-    plain = quote(unquote(parts.path), safe=_PLAIN_IN_BASE) == parts.path
-    if not plain or any(part in (".", "..") for part in parts.path.split("/")):
+    is_canonical = quote(unquote(parts.path), safe=_PLAIN_IN_BASE) == parts.path
+    has_dot_segment = any(part in (".", "..") for part in parts.path.split("/"))
+    if not is_canonical or has_dot_segment:
         raise HandlerSettingsError(handler, "base_url", "holds a path that is not plain", remedy)
     services.check_host(handler, "base_url", parts.hostname or "", allow_addresses, remedy)
 
@@ -180,8 +187,8 @@ FOUND = range(200, 300)
 NOT_FOUND = 404
 GONE = frozenset({NOT_FOUND, 410})
 MISDIRECTED = 421
-_IN_PART = 207
-"""Multi-Status: a part of the `DELETE` failed (RFC 4918 section 9.6.1)."""
+_MULTI_STATUS = 207
+"""HTTP 207 Multi-Status, which means that a part of the `DELETE` failed (RFC 4918 section 9.6.1)."""
 _PUT_OFF = {
     202: "the service has taken the request, and has yet to carry it out",
     425: "the service says that the request came too early",
@@ -189,7 +196,10 @@ _PUT_OFF = {
     503: "the service is temporarily unavailable",
 }
 _UNAVAILABLE = 503
-"""Without `Retry-After`, a load balancer sends this when its service is down. The breaker has to count that."""
+"""HTTP 503, which counts as a request to retry later only if it comes with `Retry-After`.
+
+A load balancer sends 503 without that header when its service is down, and the breaker has to count that as a failure.
+"""
 _REDIRECTS = range(300, 400)
 _REFUSALS = range(400, 500)
 _RETRYABLE_REFUSALS = {
@@ -201,35 +211,41 @@ _RETRYABLE_REFUSALS = {
     MISDIRECTED: "the request came to a server that does not answer for this address",
     423: "the thing is locked",
 }
-_OF_TARGET = frozenset({_IN_PART, 409, 412, 423})
-"""Statuses that concern one target, and not the whole service."""
+_TARGET_SPECIFIC_STATUSES = frozenset({_MULTI_STATUS, 409, 412, 423})
+"""The HTTP statuses that indicate a problem with one target, and not with the whole service."""
 
 
 def is_put_off(status: int, again_in_s: float | None) -> bool:
-    """Whether an answer asks the caller to try again later, which is not a failure."""
+    """Return True if the response only asks the caller to try again later, which does not count as a failure."""
     return status in _PUT_OFF and (status != _UNAVAILABLE or again_in_s is not None)
 
 
 def result_of(
     status: int, answer: bytes, secrets: Sequence[str] = (), again_in_s: float | None = None
 ) -> CleanupResult:
-    """Translate a status. Unless the target is gone, the result quotes `answer`, with `secrets` hidden."""
-    said = shown(answer, secrets)
+    """Convert an HTTP response to a `CleanupResult`.
+
+    Unless the target is gone, the result quotes the response body `answer`, with `secrets` redacted.
+    """
+    detail = shown(answer, secrets)
     if is_put_off(status, again_in_s):
         return CleanupResult.accepted(
-            f"{status}: {_PUT_OFF[status]}{said}", again_in_s=again_in_s, put_off=status != HTTPStatus.ACCEPTED
+            f"{status}: {_PUT_OFF[status]}{detail}", again_in_s=again_in_s, put_off=status != HTTPStatus.ACCEPTED
         )
-    if status in FOUND and status != _IN_PART:
+    if status in FOUND and status != _MULTI_STATUS:
         return CleanupResult.done()
     if status in GONE:
         return CleanupResult.already_gone()
-    error = f"{status}: {_problem(status)}{said}"
-    retryable = status in _RETRYABLE_REFUSALS or not (status in _REDIRECTS or status in _REFUSALS)
-    return CleanupResult.failed(error, retryable=retryable, again_in_s=again_in_s, of_target=status in _OF_TARGET)
+    error = f"{status}: {_describe_failure_status(status)}{detail}"
+    is_redirect_or_refusal = status in _REDIRECTS or status in _REFUSALS
+    retryable = status in _RETRYABLE_REFUSALS or not is_redirect_or_refusal
+    return CleanupResult.failed(
+        error, retryable=retryable, again_in_s=again_in_s, of_target=status in _TARGET_SPECIFIC_STATUSES
+    )
 
 
-def _problem(status: int) -> str:
-    if status == _IN_PART:
+def _describe_failure_status(status: int) -> str:
+    if status == _MULTI_STATUS:
         return "the service removed a part only"
     if status in _REDIRECTS:
         return "the service redirects, which is not followed; correct `base_url`, or name the path as the service does"
@@ -242,16 +258,19 @@ def _problem(status: int) -> str:
 
 ANSWER_BYTES_MAX = 2_048
 ANSWER_TIMEOUT_S = 2.0
-"""For reading the body. The status decides the result; the body only explains it."""
+"""The timeout for reading a response body. The status alone decides the result, and the body only adds detail."""
 CONNECT_TIMEOUT_S = 5.0
-"""For TCP and TLS together."""
+"""The timeout for connecting, including both the TCP and the TLS handshake."""
 HEADER_BYTES_MAX = 8_192
-"""The limit for an answer's status line, and for each of its headers."""
+"""The maximum size of a response's status line, and of each of its headers."""
 _NOT_CONNECTED = (AddressRefusedError, aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
 class HttpHandler(services.ServiceHandler[HttpOptions]):
-    """Sends one `DELETE` or `POST` for each attempt. `clock_s` is Unix time, for signatures and `Retry-After`."""
+    """A handler that sends one `DELETE` or `POST` request per attempt.
+
+    `clock_s` must return the Unix time, which is used for signatures and for `Retry-After` dates.
+    """
 
     scheme: ClassVar[str] = "http"
     slash_at_end: ClassVar[bool] = True
@@ -261,33 +280,37 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     _context: ssl.SSLContext | None = None
 
     @property
-    def _base(self) -> str:
+    def _base_url(self) -> str:
         return self._options.base_url.rstrip("/")
 
     @property
-    def _shown_base(self) -> str:
-        """For errors, which are stored. The place ends otherwise if the path is a secret."""
-        return next(
-            (each.place for each in self._stores if not each.place.endswith(self._options.base_path)), self._base
-        )
+    def _redacted_base_url(self) -> str:
+        """The base URL to show in errors, which the cluster stores. If its path is a secret, the path is masked."""
+        for store in self._stores:
+            is_path_masked = not store.place.endswith(self._options.base_path)
+            if is_path_masked:
+                return store.place
+        return self._base_url
 
     @override
     def check(self) -> Sequence[str]:
         host, port = self._options.host_and_port
         try:
-            context = self._load()
-            with _connect(self._allowed.checked(host, services.resolve_blocking(host, port)), port) as connection:
+            context = self._load_credentials()
+            addresses = self._allowed.require_allowed(host, services.resolve_blocking(host, port))
+            with _connect_to_any(addresses, port) as connection:
                 if context is not None:
                     context.wrap_socket(connection, server_hostname=self._options.tls.server_name or host).close()
         except (HandlerSettingsError, AddressRefusedError) as error:
             return [str(error)]
         except OSError as error:
-            return [f"{self._shown_base} cannot be reached: {error}; start the service, or correct `base_url` or `tls`"]
+            remedy = "start the service, or correct `base_url` or `tls`"
+            return [f"{self._redacted_base_url} cannot be reached: {error}; {remedy}"]
         return ()
 
     @override
     async def start(self) -> None:
-        self._context = await self._run_blocking(self._load)
+        self._context = await self._run_blocking(self._load_credentials)
         self._sent_secrets = secrets_in(self._options.headers.values())
         self._session = self._new_session()
 
@@ -295,7 +318,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         session = aiohttp.ClientSession(
             headers={"Accept-Encoding": "identity", "User-Agent": "garbagetruck", **self._options.headers},
             connector=aiohttp.TCPConnector(
-                limit=0,  # the executor's slots are the limit
+                limit=0,  # The executor already limits the number of concurrent attempts.
                 resolver=_CheckingResolver(self._allowed, self._resolve),
                 ttl_dns_cache=services.RESOLVED_FOR_S,
                 ssl=self._context or True,
@@ -319,91 +342,100 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         method = self._options.method
-        path = _encoded_path(call.parameters)
+        path = _encode_path(call.parameters)
         if not call.may_proceed():
             return CleanupResult.failed(STOPPED, untouched=True)
         status = None
         try:
             async with self._request(method, path, call) as response:
-                status, text = response.status, await _text(response)
+                text = await _read_body_start(response)
+                status = response.status
                 again_in_s = services.retry_after_s(response.headers, self._clock_s())
             if not self._is_from_service(response):
-                # A balancer without a backend sends 404, and a maintenance page 200. Neither is about the target.
+                # A load balancer may send 404 or a 200 maintenance page. Neither says anything about the target.
                 error = f"{status}: the answer lacks {self._options.answer_header}, so it is not the service's"
                 return CleanupResult.failed(f"{error}{shown(text, self._sent_secrets)}", again_in_s=again_in_s)
             if status == NOT_FOUND and method == "DELETE" and await self._exists_with_slash_toggled(path, call):
-                error = f"{status}, but {_toggle_slash(call.parameters['path'])} is there; name the path as the service does"
+                existing_path = _toggle_slash(call.parameters["path"])
+                error = f"{status}, but {existing_path} is there; name the path as the service does"
                 return CleanupResult.failed(error, retryable=False, of_target=True)
             return result_of(status, text, self._sent_secrets, again_in_s)
         except (AddressRefusedError, aiohttp.ClientError, OSError) as error:
             unsent = status is None and isinstance(error, _NOT_CONNECTED)
-            return CleanupResult.failed(self._describe(error), untouched=unsent)
+            return CleanupResult.failed(self._describe_error(error), untouched=unsent)
 
-    def _describe(self, error: Exception) -> str:
+    def _describe_error(self, error: Exception) -> str:
         if isinstance(error, AddressRefusedError):
             return str(error)
-        said = "no answer in time" if isinstance(error, TimeoutError) else f"{type(error).__name__}{shown(str(error))}"
-        return f"{self._options.method} {self._shown_base}: {said}"
+        if isinstance(error, TimeoutError):
+            detail = "no answer in time"
+        else:
+            detail = f"{type(error).__name__}{shown(str(error))}"
+        return f"{self._options.method} {self._redacted_base_url}: {detail}"
 
     @asynccontextmanager
     async def _request(self, method: str, path: str, call: CleanupCall) -> AsyncIterator[aiohttp.ClientResponse]:
-        """One request, which nothing repeats or redirects. `path` is encoded, and below the base."""
-        used = self._session
-        assert used is not None, "the handler was started"
-        body = json.dumps(_body(call)).encode() if method == "POST" else b""
-        request = used.value.request(
+        """Send one request, without retries or redirects. `path` is URL-encoded, and relative to the base URL."""
+        session = self._session
+        assert session is not None, "the handler was started"
+        body = json.dumps(_build_json_body(call)).encode() if method == "POST" else b""
+        request = session.value.request(
             method,
-            URL(f"{self._base}/{path}", encoded=True),  # or it would be sent in another encoding than it was signed in
-            headers=self._headers(call, method, f"{self._options.base_path}/{path}", body),
+            URL(f"{self._base_url}/{path}", encoded=True),  # Encoding the path again would invalidate the signature.
+            headers=self._build_headers(call, method, f"{self._options.base_path}/{path}", body),
             data=body or None,
             allow_redirects=False,
             server_hostname=self._options.tls.server_name or None,
-            timeout=aiohttp.ClientTimeout(total=max(call.remaining_s(), 0.001), connect=CONNECT_TIMEOUT_S),  # 0: none
+            # The total timeout must be positive, because aiohttp treats 0 as no timeout.
+            timeout=aiohttp.ClientTimeout(total=max(call.remaining_s(), 0.001), connect=CONNECT_TIMEOUT_S),
         )
-        async with used.use(), request as response:
-            if response.status == MISDIRECTED and self._session is used:
-                # The next attempt needs another connection (RFC 9110 section 15.5.20). This one may be in the pool.
+        async with session.use(), request as response:
+            if response.status == MISDIRECTED and self._session is session:
+                # After a 421, the next attempt must use a new connection (RFC 9110 section 15.5.20). The current
+                # connection may already be back in the pool, so replace the whole session.
                 self._session = self._new_session()
-                await used.release()
+                await session.release()
             yield response
 
     def _is_from_service(self, response: aiohttp.ClientResponse) -> bool:
         return not self._options.answer_header or self._options.answer_header in response.headers
 
     async def _exists_with_slash_toggled(self, path: str, call: CleanupCall) -> bool:
-        """Whether the target exists only with its trailing slash added or removed.
+        """Return True if the target exists only when its trailing slash is added or removed.
 
-        Many services treat the two as different addresses. Both are requested, because a catch-all page proves nothing.
+        Many services treat the two forms as different URLs. Both forms are requested, because a catch-all page would
+        respond with success to any path.
         """
-        for asked, expected in ((_toggle_slash(path), FOUND), (path, GONE)):
-            async with self._request("HEAD", asked, call) as response:
+        for variant, expected in ((_toggle_slash(path), FOUND), (path, GONE)):
+            async with self._request("HEAD", variant, call) as response:
                 if response.status not in expected or not self._is_from_service(response):
                     return False
         return True
 
-    def _load(self) -> ssl.SSLContext | None:
-        """Read the TLS files, and refuse a short signing secret. Blocks. Raises `HandlerSettingsError`."""
-        context = services.load_context(self._name, self._options.tls) if self._options.encrypted else None
+    def _load_credentials(self) -> ssl.SSLContext | None:
+        """Load the TLS context, and check the length of the signing secret. Blocks. Raises `HandlerSettingsError`."""
+        context = services.load_context(self._name, self._options.tls) if self._options.uses_tls else None
         if 0 < len(self._options.signing_secret) < SECRET_BYTES_MIN:
             remedy = f"use at least {SECRET_BYTES_MIN} characters; `openssl rand -hex 32` makes them"
             raise HandlerSettingsError(self._name, "signing_secret", "is too short", remedy)
         return context
 
-    def _headers(self, call: CleanupCall, method: str, path: str, body: bytes) -> dict[str, str]:
-        headers = _headers(call)
+    def _build_headers(self, call: CleanupCall, method: str, path: str, body: bytes) -> dict[str, str]:
+        headers = _build_call_headers(call)
         if secret := self._options.signing_secret:
-            headers = signed_headers(
-                secret, now_s=self._clock_s(), method=method, path=path, headers=headers, body=body
-            )
+            headers = sign_headers(secret, now_s=self._clock_s(), method=method, path=path, headers=headers, body=body)
         return {**headers, "Content-Type": "application/json"} if body else headers
 
 
 class _CheckingResolver(AbstractResolver):
-    """Gives aiohttp only allowed addresses. It sees names only; literal addresses were checked with the options."""
+    """An aiohttp resolver that refuses host names with forbidden addresses.
 
-    def __init__(self, allowed: services.AllowedAddresses, by: Resolve) -> None:
+    aiohttp does not call it for literal IP addresses, so those are checked when the options are parsed.
+    """
+
+    def __init__(self, allowed: services.AllowedAddresses, resolver: Resolve) -> None:
         self._allowed = allowed
-        self._by = by
+        self._resolver = resolver
 
     @override
     async def resolve(
@@ -419,7 +451,7 @@ class _CheckingResolver(AbstractResolver):
                 proto=0,
                 flags=socket.AI_NUMERICHOST,
             )
-            for address in await self._allowed.resolve(host, port, self._by)
+            for address in await self._allowed.resolve(host, port, self._resolver)
         ]
 
     @override
@@ -432,7 +464,10 @@ class ConnectionBrokenError(aiohttp.ClientError):
 
 
 async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Keep aiohttp from repeating a `DELETE` whose connection broke: it would not ask `may_proceed` again. (I8.)"""
+    """An aiohttp middleware that prevents the automatic retry of a `DELETE` whose connection broke.
+
+    Such a retry would be sent without checking `may_proceed` again (I8).
+    """
     try:
         return await send(request)
     except aiohttp.ClientConnectorError:
@@ -444,39 +479,50 @@ async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
 def http_handlers(
     run_blocking: RunBlocking, *, resolve: Resolve = services.resolve_by_system, wall_s: Callable[[], float] = time.time
 ) -> Callable[[Mapping[str, object], str], HttpHandler]:
-    """The factory of all `http` handlers of a process. It raises `HandlerSettingsError`."""
+    """Return the factory for all `http` handlers of a process.
+
+    The factory raises `HandlerSettingsError` for invalid options, and for a base URL that overlaps another handler's.
+    """
     bases: dict[str, tuple[str, ...]] = {}
 
-    def make(options: Mapping[str, object], name: str) -> HttpHandler:
-        read = read_http_options(name, options)
-        (host, port), path = read.host_and_port, read.base_path.strip("/")
-        base = (services.plain_host(host), str(port), *(path.split("/") if path else ()))
+    def create_handler(options: Mapping[str, object], name: str) -> HttpHandler:
+        parsed = read_http_options(name, options)
+        host, port = parsed.host_and_port
+        path = parsed.base_path.strip("/")
+        segments = path.split("/") if path else []
+        base = (services.normalize_host(host), str(port), *segments)
         for owner, other in bases.items():
-            if owner != name and base[: len(other)] == other[: len(base)]:
+            overlaps = base[: len(other)] == other[: len(base)]
+            if owner != name and overlaps:
                 problem = f"overlaps the base_url of handlers.{owner}"
                 remedy = "register a service once, or give each its own path: a thing must have one target"
                 raise HandlerSettingsError(name, "base_url", problem, remedy)
         bases[name] = base
-        return HttpHandler(name, read, run_blocking, resolve, clock_s=wall_s, store=_store_of(name, read, options))
+        return HttpHandler(
+            name, parsed, run_blocking, resolve, clock_s=wall_s, store=_describe_store(name, parsed, options)
+        )
 
-    return make
+    return create_handler
 
 
-def _store_of(name: str, read: HttpOptions, given: Mapping[str, object]) -> Store:
-    """A secret among the headers is a credential, while a plain one may choose a tenant."""
-    path = read.base_path
-    if path and secret_at(given, "base_url"):  # it may hold a token, as a webhook's does
+def _describe_store(name: str, parsed: HttpOptions, given: Mapping[str, object]) -> Store:
+    """Describe the service as a `Store`.
+
+    Secret headers are credentials, so they are left out. Other headers are included, because they may select a tenant.
+    """
+    path = parsed.base_path
+    if path and find_secret(given, "base_url"):  # The path may contain a token, as in a webhook URL.
         path = f"/(a secret path, {hashlib.sha256(path.encode()).hexdigest()[:12]})"
     options = store_options(
-        method="" if read.method == "DELETE" else read.method,
-        headers={key.lower(): value for key, value in read.headers.items() if not secret_at(given, "headers", key)},
-        server_name=read.tls.other_name_than(read.host_and_port[0]),
+        method="" if parsed.method == "DELETE" else parsed.method,
+        headers={key.lower(): value for key, value in parsed.headers.items() if not find_secret(given, "headers", key)},
+        server_name=parsed.tls.server_name_override(parsed.host_and_port[0]),
     )
-    return Store("", services.place_of_url(read.base_url) + path, f"{HttpHandler.scheme}:/{name}", options)
+    return Store("", services.place_of_url(parsed.base_url) + path, f"{HttpHandler.scheme}:/{name}", options)
 
 
-def _connect(addresses: Sequence[str], port: int) -> socket.socket:
-    """Connect to the first address that accepts, for `check`. Raises `OSError`."""
+def _connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
+    """Return a connection to the first address that accepts one. Raises the last `OSError` if none does."""
     failure = OSError()
     for address in addresses:
         try:
@@ -486,8 +532,8 @@ def _connect(addresses: Sequence[str], port: int) -> socket.socket:
     raise failure
 
 
-def _encoded_path(parameters: Mapping[str, str]) -> str:
-    """The client's path as it is sent. Raises `InvalidParametersError`."""
+def _encode_path(parameters: Mapping[str, str]) -> str:
+    """Return the URL-encoded form of the client's `path` parameter. Raises `InvalidParametersError`."""
     path = "/".join(
         quote(segment, safe=SAFE_IN_SEGMENT) for segment in services.path_segments(parameters, slash_at_end=True)
     )
@@ -498,8 +544,8 @@ def _toggle_slash(path: str) -> str:
     return path[:-1] if path.endswith("/") else f"{path}/"
 
 
-async def _text(response: aiohttp.ClientResponse) -> bytes:
-    """Read the beginning of the body, if it arrives in time."""
+async def _read_body_start(response: aiohttp.ClientResponse) -> bytes:
+    """Return the start of the response body, or b"" if it cannot be read within `ANSWER_TIMEOUT_S`."""
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
             return await response.content.read(ANSWER_BYTES_MAX)
@@ -507,7 +553,7 @@ async def _text(response: aiohttp.ClientResponse) -> bytes:
         return b""
 
 
-def _headers(call: CleanupCall) -> dict[str, str]:
+def _build_call_headers(call: CleanupCall) -> dict[str, str]:
     return {
         "Idempotency-Key": call.idempotency_key,
         "GarbageTruck-Cluster": quote(call.cluster_id, safe=""),
@@ -519,7 +565,7 @@ def _headers(call: CleanupCall) -> dict[str, str]:
     }
 
 
-def _body(call: CleanupCall) -> dict[str, object]:
+def _build_json_body(call: CleanupCall) -> dict[str, object]:
     return {
         "cluster": call.cluster_id,
         "namespace": call.namespace,

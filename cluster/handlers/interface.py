@@ -1,24 +1,25 @@
 """The interface of a cleanup handler, for built-in handlers and plug-ins.
 
-A factory that the operator's configuration names makes the handler in each process (registry.py). Every node asks it
-for canonical targets. Only the leader asks it to observe and to clean.
+Each process creates the handler by calling the factory that the operator's configuration names (see registry.py).
+Every node calls `canonical_target`. Only the leader calls `observe` and `clean`.
 
-A handler may rely on this:
+The cluster guarantees the following to a handler:
 
 - `clean` is called under a committed claim: the resource has no lease and no hold, and nobody else cleans it. The
   target is always the one that the cluster committed.
-- The idempotency key is the same for all attempts at one generation of a resource, and for nothing else.
-- The fencing token of a claim is higher than any token issued before it in the same cluster, restores included.
+- The idempotency key is the same for all attempts at one generation of a resource, and is used for nothing else.
+- The fencing token of a claim is higher than any token issued before it in the same cluster, even across restores.
 
-A handler must do this, because the executor cannot:
+A handler must do the following itself, because the executor cannot:
 
-- Call `call.may_proceed()` immediately before each effect, and start none if it returns False. This stops a leader that
-  was paused for an hour.
-- Pass token and identity to the remote system wherever it can check them. A local check can be overtaken.
-- Report exactly: `already_gone` if nothing was there, `done` only if this attempt removed the target, `goes_on` if a
-  part is left, `accepted` if the remote system was asked to remove it and has not done so yet.
-- Raise `NotYet` only in `observe`. Nothing has been touched then, so the resource can still be leased. A deletion that
-  `clean` has requested may take effect at any time, whatever the answer was.
+- Call `call.may_proceed()` immediately before each side effect, and stop if it returns False. This check stops a
+  former leader whose process was paused for a long time.
+- Pass the fencing token and the target's identity to the remote system if that system can check them. After a check
+  that is only local, the target can still change before the request arrives.
+- Report exactly what happened: `already_gone` if nothing was there, `done` only if this attempt removed the target,
+  `goes_on` if a part is left, `accepted` if the remote system was asked to remove it and has not done so yet.
+- Raise `NotYet` only in `observe`. Nothing has been deleted at that point, so the resource can still be leased. Once
+  `clean` has requested a deletion, the deletion may take effect at any time, whatever the response was.
 
 Must not know: the replicated machine, Raft, gRPC.
 """
@@ -34,20 +35,24 @@ from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.roots import TemporaryRoot
 
 ABSENT = ""
-"""The identity of a target that is not there."""
+"""The identity that `observe` returns for a target that does not exist."""
 
 NOT_OBSERVED = "not-observed"
-"""The identity given by a handler that cannot look at its target without touching it."""
+"""The identity that `observe` returns if the handler has no read-only way to inspect its target."""
 
 ERROR_CHARACTERS_MAX = 512
-"""Longer errors are cut to this length."""
+"""The maximum length of `CleanupResult.error`. Longer texts are truncated."""
 
 
 class InvalidParametersError(ProblemError, ValueError):
-    """The client's parameters name no target. A refusal: nothing was done.
+    """Raised when a client's cleanup parameters do not name a valid target. The request is refused, with no effect.
 
-    `parameter` is the key at fault ("" when the set of keys is), `problem` says what is wrong, `remedy` what is right.
-    All three are shown to the client, so they must not contain a secret.
+    All arguments are shown to the client, so they must not contain a secret.
+
+    Args:
+        parameter: The name of the invalid parameter, or "" if the combination of parameters is invalid.
+        problem: What is wrong with the parameter.
+        remedy: How to correct it.
     """
 
     def __init__(self, parameter: str, problem: str, remedy: str) -> None:
@@ -56,9 +61,12 @@ class InvalidParametersError(ProblemError, ValueError):
 
 
 class ObservationError(Exception):
-    """The target could not be observed; it counts as a failed attempt, and `str()` is kept for the operator.
+    """Raised by `observe` when the target cannot be inspected. This counts as a failed attempt.
 
-    `retryable` and `of_target` mean what they mean to `CleanupResult.failed`.
+    Args:
+        error: What went wrong. It is stored and shown to the operator.
+        retryable: Whether another attempt may succeed. If False, the cleanup becomes a dead letter immediately.
+        of_target: True if the failure affects only this target, so it must not open the handler's breaker.
     """
 
     def __init__(self, error: str, *, retryable: bool = True, of_target: bool = False) -> None:
@@ -68,10 +76,13 @@ class ObservationError(Exception):
 
 
 class NotYet(Exception):
-    """Raised by `observe`: the target must not be cleaned now. This is not a failure.
+    """Raised by `observe` to postpone a cleanup. This is not a failure.
 
-    Nothing is claimed, no attempt is used up, and the resource can still be leased. It is observed again after
-    `again_in_s` seconds (None: the default delay). `because` is stored and shown, so it must not contain a secret.
+    Nothing is claimed, no attempt is counted, and the resource can still be leased.
+
+    Args:
+        because: Why the target must not be cleaned now. It is stored and shown, so it must not contain a secret.
+        again_in_s: The delay in seconds until the target is observed again. None means the default delay.
     """
 
     def __init__(self, because: str, *, again_in_s: float | None = None) -> None:
@@ -80,10 +91,13 @@ class NotYet(Exception):
 
 
 class Keep(Exception):
-    """Raised by `observe` or `clean`: the application has made the resource permanent. This is not a failure.
+    """Raised by `observe` or `clean` when the application has made the resource permanent. This is not a failure.
 
-    None of the resource's cleanups runs, and the cluster remembers the keep. `clean` may raise it only if it has
-    deleted nothing. `because` is stored and shown, so it must not contain a secret.
+    None of the resource's cleanups runs, and the cluster records that the resource is kept. `clean` may raise this only
+    if it has deleted nothing.
+
+    Args:
+        because: Why the resource is kept. It is stored and shown, so it must not contain a secret.
     """
 
     def __init__(self, because: str) -> None:
@@ -91,72 +105,85 @@ class Keep(Exception):
 
 
 class WrongStore(Exception):
-    """Raised by `observe` or `clean`: the store is missing, or is not the one that `identify_stores` named last.
+    """Raised by `observe` or `clean` when the store is missing, or its id is not what `identify_stores` last returned.
 
-    This is not a failure. It uses up no attempt, opens no breaker, and the node identifies the stores again at once.
-    `clean` may raise it only if it has touched nothing. `str()` is shown, so it must not contain a secret.
+    This is not a failure: no attempt is counted, no breaker opens, and the node calls `identify_stores` again
+    immediately. `clean` may raise this only if it has changed nothing. The message is shown to operators, so it must
+    not contain a secret.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """One place in which a handler deletes, as its options describe it: a root, a bucket, a database.
+    """A location in which a handler is configured to delete things, such as a root folder, a bucket or a database.
 
-    The cluster records it when the handler is first used. A node whose handler describes it otherwise cleans nothing
-    with that handler until an operator accepts the change. So later versions must describe it in the same way.
+    The cluster records this description when the handler is first used. If a node's handler later describes the store
+    differently, that node cleans nothing with the handler until an operator accepts the change. New versions of a
+    handler must therefore keep the description unchanged.
     """
 
     name: str
-    """Tells it from the handler's other stores, and stays when it moves. May be empty."""
+    """The store's name, which is unique within its handler and stays the same if the store moves. May be empty."""
     place: str
-    """Where it is, such as a path or an address, in one spelling. It is stored and shown, so it has no secret."""
+    """The store's location in canonical form, such as a path or an address.
+
+    It is stored and shown, so it must not contain a secret.
+    """
     prefix: str = ""
-    """How all targets in it begin, without the last slash. Empty if it has no targets of its own."""
+    """The common prefix of all targets in the store, without a trailing slash. Empty if the store has no targets."""
     options: str = ""
-    """Whatever else decides what a recorded cleanup deletes there. Only a digest of it is stored."""
+    """Any other options that affect what a recorded cleanup deletes in the store. Only their digest is stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Space:
-    """How full one store is, as this node last measured it. The fields are those of `Space` in cluster.proto."""
+    """The disk usage of one store, as this node last measured it. The fields match `Space` in cluster.proto."""
 
     store: str
-    """As in `Store.name`."""
+    """The `Store.name` of the measured store."""
     free_bytes: int
     total_bytes: int
     floor_bytes: int = 0
-    """With less free space, the trash is purged early. 0: never."""
+    """The minimum free space, below which the trash is purged early. 0 means that it is never purged early."""
     trash_entries: int = 0
     trash_bytes: int | None = None
-    """None until the trash has been measured."""
+    """The total size of the trash, or None until the trash has been measured."""
     purged_bytes: int = 0
-    """What this process has freed by purging. Like the two below, it counts from the handler's start."""
+    """The number of bytes that this process has freed by purging the trash since the handler started."""
     purged_early: int = 0
-    """Things that it deleted before their time, for the floor: from the trash, or in place of moving them there."""
+    """The number of items that were permanently deleted early, to free space, since the handler started.
+
+    This counts both items that were purged from the trash and items that bypassed the trash.
+    """
     purged_early_wall_ms: int = 0
-    """When it last did so, in milliseconds since 1970."""
+    """The time of the latest early deletion, in milliseconds since 1970."""
     purges_failed: int = 0
+    """The number of failed purges since the handler started."""
     purge_problem: str = ""
-    """The first failure of the latest purge; empty if there was none."""
+    """The first error of the latest purge of the trash, or "" if there was none."""
     free_inodes: int = 0
     total_inodes: int = 0
-    """0: the file system has no such limit, or does not report one."""
+    """The file system's inode limit, or 0 if it has none or does not report one."""
     warning: str = ""
-    """What makes cleanups there less safe than they should be, with the remedy."""
+    """A warning, with its remedy, if something makes cleanups in this store less safe than they should be."""
 
 
 class SizedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
-    """What `observe` may return if it has also seen how large the whole target is.
+    """An identity string that also carries the target's total size. `observe` may return one if it knows the size.
 
-    The size is committed with the claim. So it is still known if the report of the deletion is lost.
+    The size is committed with the claim, so the cluster knows it even if the report of the deletion is lost.
+
+    Args:
+        identity: The target's identity, as described in `Handler.observe`.
+        size_bytes: The size of the whole target.
     """
 
     size_bytes: int
 
     def __new__(cls, identity: str, size_bytes: int) -> Self:
-        made = super().__new__(cls, identity)
-        made.size_bytes = size_bytes
-        return made
+        instance = super().__new__(cls, identity)
+        instance.size_bytes = size_bytes
+        return instance
 
 
 class Verdict(enum.Enum):
@@ -165,59 +192,77 @@ class Verdict(enum.Enum):
     DONE = "done"
     """This attempt removed the target."""
     ALREADY_GONE = "already_gone"
-    """Nothing was there."""
+    """The target did not exist."""
     GOES_ON = "goes_on"
-    """A part is gone, and the next attempt goes on at once: no failure."""
+    """This attempt removed a part of the target, and the next attempt starts immediately. This is not a failure."""
     ACCEPTED = "accepted"
-    """The remote system has accepted or deferred the request, and is asked again: no failure."""
+    """The remote system has accepted or deferred the request, which will be sent again. This is not a failure."""
     FAILED = "failed"
+    """The attempt failed, so the target may still exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class CleanupResult:
-    """What `clean` answers. Made by the class methods, one for each verdict."""
+    """The return value of `Handler.clean`. Create it with one of the class methods."""
 
     verdict: Verdict
     error: str = ""
-    """What went wrong or is still to be done, for people, at most `ERROR_CHARACTERS_MAX` characters."""
+    """A human-readable description of the failure or the remaining work, up to `ERROR_CHARACTERS_MAX` characters."""
     retryable: bool = True
-    """Whether another attempt can do better. If not, the cleanup becomes a dead letter at once."""
+    """Whether another attempt may succeed. If False, the cleanup becomes a dead letter immediately."""
     again_in_s: float | None = None
-    """The delay that the remote system asked for, in seconds; None if it asked for none."""
+    """The retry delay in seconds that the remote system requested, or None if it requested none."""
     of_target: bool = False
-    """Whether a failure concerns only this target (locked, under legal hold, read-only). It opens no breaker."""
+    """True if the failure affects only this target, for example because it is locked, read-only or under legal hold.
+
+    Such a failure does not open the handler's breaker.
+    """
     put_off: bool = False
-    """Whether the remote system only asked for a delay, and promised no deletion."""
+    """True if the remote system only asked to retry later, and did not promise to delete the target."""
     untouched: bool = False
-    """Whether it is certain that this attempt has removed nothing, and cannot do so later."""
+    """True if it is certain that this attempt has removed nothing, and cannot remove anything later."""
     trash_until_s: float | None = None
-    """When the removed target is purged from the handler's trash, in seconds since 1970; None if it is in none."""
+    """When the target will be purged from the handler's trash, in seconds since 1970. None if it is not in a trash."""
     removed_bytes: int | None = None
-    """What this attempt alone has deleted, or moved into the trash. None: not known."""
+    """The number of bytes that this attempt deleted or moved to the trash, or None if unknown."""
 
     @classmethod
     def done(cls, *, removed_bytes: int | None = None, because: str = "") -> "CleanupResult":
-        """This attempt removed the target. `because` says why it passed by the trash; the history shows that."""
+        """Report that this attempt removed the target.
+
+        Args:
+            removed_bytes: The number of bytes that this attempt deleted, if known.
+            because: Why the target bypassed the trash, if it did. The history shows this text.
+        """
         return cls(Verdict.DONE, because[:ERROR_CHARACTERS_MAX], removed_bytes=removed_bytes)
 
     @classmethod
     def trashed(cls, until_s: float, *, removed_bytes: int | None = None) -> "CleanupResult":
-        """The target is in the handler's trash, by this attempt or an earlier one, until `until_s` seconds since 1970.
+        """Report that this attempt, or an earlier one, moved the target to the handler's trash.
 
-        The cluster only tells that time. The handler must purge the trash itself, and bypass it for `call.erase`.
+        The cluster only displays the purge time. The handler must purge the trash itself, and must bypass the trash if
+        `call.erase` is set.
+
+        Args:
+            until_s: When the target will be purged, in seconds since 1970.
+            removed_bytes: The number of bytes that were moved to the trash, if known.
         """
         return cls(Verdict.DONE, trash_until_s=until_s, removed_bytes=removed_bytes)
 
     @classmethod
     def already_gone(cls) -> "CleanupResult":
-        """There was nothing left to remove: a success."""
+        """Report that the target did not exist. This counts as a success."""
         return cls(Verdict.ALREADY_GONE)
 
     @classmethod
     def goes_on(cls, left: str = "", *, removed_bytes: int | None = None) -> "CleanupResult":
-        """A part is gone, and the next attempt follows at once. `left` describes what remains, for people.
+        """Report that this attempt removed a part of the target. The next attempt starts immediately.
 
-        Use it only after progress: an attempt that removed nothing has failed.
+        Use this only after making progress. If the attempt removed nothing, use `failed`.
+
+        Args:
+            left: A human-readable description of what remains.
+            removed_bytes: The number of bytes that this attempt deleted, if known.
         """
         return cls(Verdict.GOES_ON, left[:ERROR_CHARACTERS_MAX], removed_bytes=removed_bytes)
 
@@ -225,11 +270,16 @@ class CleanupResult:
     def accepted(
         cls, because: str, *, again_in_s: float | None = None, put_off: bool = False, untouched: bool = False
     ) -> "CleanupResult":
-        """The target may be removed at any time from now on, and is not yet known to be gone.
+        """Report that the remote system has accepted or deferred the request, and may remove the target at any time.
 
-        The resource stays blocked, and `clean` is called again with the same idempotency key, after `again_in_s`
-        seconds if given. If nothing is there by then, it counts as deleted; after `put_off` (as for HTTP 429), as
-        already gone. `untouched` is for a `put_off` before any deletion was requested.
+        The resource stays blocked, and `clean` is called again with the same idempotency key. If the target is gone by
+        then, it counts as deleted, or as already gone if `put_off` was set.
+
+        Args:
+            because: A human-readable description of the remote system's response.
+            again_in_s: The delay in seconds until `clean` is called again. None means the default delay.
+            put_off: True if the remote system only asked to retry later, as with HTTP 429.
+            untouched: True if, with `put_off`, no deletion has been requested yet.
         """
         return cls(
             Verdict.ACCEPTED,
@@ -250,10 +300,17 @@ class CleanupResult:
         untouched: bool = False,
         removed_bytes: int | None = None,
     ) -> "CleanupResult":
-        """The target is still there, or nobody knows. `error` must not contain a secret: it is stored and shown.
+        """Report that the attempt failed: the target still exists, or its state is unknown.
 
-        With `untouched` the resource can be leased again, unless an earlier attempt may have removed something. Set it
-        only if that is certain, as after a rollback or a refused connection, and never after a timeout.
+        Args:
+            error: What went wrong. It is stored and shown, so it must not contain a secret.
+            retryable: Whether another attempt may succeed. If False, the cleanup becomes a dead letter immediately.
+            again_in_s: The retry delay in seconds that the remote system requested, if any.
+            of_target: True if the failure affects only this target, so it must not open the handler's breaker.
+            untouched: True if it is certain that nothing was removed, as after a rollback or a refused connection.
+                Never set it after a timeout. It lets the resource be leased again, unless an earlier attempt may
+                have removed something.
+            removed_bytes: The number of bytes that this attempt deleted before it failed, if known.
         """
         error = shortened(error, ERROR_CHARACTERS_MAX)
         return cls(
@@ -263,160 +320,212 @@ class CleanupResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CleanupCall:
-    """One attempt at one cleanup, under a committed claim. Its callables may be called from any thread."""
+    """The input of `Handler.clean`: one attempt at one cleanup, under a committed claim.
+
+    Its callables may be called from any thread.
+    """
 
     cluster_id: str
-    """Tokens of different clusters cannot be compared."""
+    """The id of the cluster that issued the claim. Fencing tokens of different clusters cannot be compared."""
     namespace: str
     resource: str
     generation: int
-    """Distinguishes resources that had the same name at different times."""
+    """The resource's generation, which distinguishes resources that had the same name at different times."""
     parameters: Mapping[str, str]
-    """As the client gave them; `canonical_target` accepted them on the node that took the acquire."""
+    """The client's cleanup parameters. `canonical_target` has validated them on the node that received the acquire."""
     target: str
-    """What `canonical_target(parameters)` gives, here and where it was committed."""
+    """The committed canonical target, which equals `canonical_target(parameters)` on this node."""
     fencing_token: int
-    """The claim's token. Anything with a higher token was made later, and must survive this call."""
+    """The claim's fencing token. Anything with a higher token was created later, and must not be deleted."""
     idempotency_key: str
-    """32 hexadecimal characters: the same for every attempt at this generation, and unique across clusters."""
-    identity: str
-    """What `observe` answered before the claim was proposed, as committed with it. `ABSENT`: nothing was there."""
-    attempt: int
-    """Counts from 1."""
-    remaining_s: Callable[[], float]
-    """Seconds until the attempt must have stopped; zero or less when it should have stopped already."""
-    still_leading: Callable[[], bool]
-    """Whether this node leads and the attempt has not been cancelled."""
-    first_identity: str = ABSENT
-    """The first identity that an earlier attempt at this cleanup found, on any node. `ABSENT`: none found anything."""
-    overdue_s: float = 0.0
-    """At least this long before the call, the last lease and the grace that clients asked for had ended."""
-    erase: bool = False
-    """Whether an operator ran `cleanup now`. A handler with a trash then deletes for good."""
-    within_kept: str = ""
-    """The nearest kept target that contains this one, if any. It must stay, even if this cleanup leaves it empty.
+    """A key of 32 hexadecimal characters that is the same for all attempts at this generation of the resource.
 
-    While the keeps of an earlier cluster with the same id are lost, it is the folder that contains the target.
+    It is unique across clusters.
+    """
+    identity: str
+    """The identity that `observe` returned before the claim was committed. `ABSENT` if the target did not exist."""
+    attempt: int
+    """The number of this attempt, starting at 1."""
+    remaining_s: Callable[[], float]
+    """Returns the seconds until the attempt's deadline. The result is zero or negative once the deadline has passed."""
+    still_leading: Callable[[], bool]
+    """Returns True while this node is the leader and the attempt has not been cancelled."""
+    first_identity: str = ABSENT
+    """The first identity that any earlier attempt at this cleanup observed, or `ABSENT` if none found the target."""
+    overdue_s: float = 0.0
+    """A lower bound on the seconds since both the last lease and the grace that clients requested ended."""
+    erase: bool = False
+    """True if an operator ran `cleanup now`. A handler that has a trash must then delete the target permanently."""
+    within_kept: str = ""
+    """The nearest kept target that contains this target, or "". It must not be deleted, even if it ends up empty.
+
+    If an earlier cluster with the same id has lost its record of what was kept, this is the target's parent folder.
     """
     founded_ms: int = 0
-    """When the cluster was founded, since 1970; 0: not known. A new founding with the same id has low tokens."""
+    """When the cluster was founded, in milliseconds since 1970, or 0 if unknown.
+
+    A cluster that is founded again with the same id starts again with low fencing tokens.
+    """
 
     def may_proceed(self) -> bool:
-        """Whether an effect may still be started. Ask immediately before each one."""
+        """Return True if the attempt may still change the store. Call this immediately before each side effect."""
         return self.remaining_s() > 0 and self.still_leading()
 
 
 class Handler(ABC):
-    """Cleans up one kind of thing. All methods run on an event loop, and must not block it.
+    """The base class of a handler, which deletes one kind of thing, such as files or database rows.
 
-    A plug-in's coroutines run on a loop of its own; everything else runs on the node's main loop. Constructors do
-    nothing; `start` opens what is needed.
+    All methods run on an event loop, and must not block it. A plug-in's coroutines run on a separate loop, and
+    everything else runs on the node's main loop. The constructor must have no side effects: open connections and files
+    in `start`.
     """
 
     scheme: ClassVar[str]
-    """How canonical targets of this handler begin, before the colon: 1 to 32 of `a-z`, `0-9`, `+`, `-`, `.`.
+    """The part of this handler's canonical targets before the colon: 1 to 32 of `a-z`, `0-9`, `+`, `-` and `.`.
 
-    Handlers that can reach the same things must share a scheme, and give the same thing the same target.
+    Handlers that can reach the same things must share a scheme, and must give the same thing the same target.
     """
 
     @abstractmethod
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        """Name what these parameters would touch: `scheme:/segment/segment`, the same on every node.
+        """Return the canonical name of the thing that these parameters would delete.
 
-        Called for every acquire that has a cleanup, so it must be fast and perform no I/O. Parameters that touch the
-        same thing must give the same target. If one thing contains another, its target must be a prefix of the other's,
-        in whole segments. The cluster lets no two resources own equal or overlapping targets.
+        This is called for every acquire that has a cleanup, so it must be fast and perform no I/O.
 
-        Raises `InvalidParametersError`.
+        Parameters that refer to the same thing must give the same target, on every node. If one thing contains another,
+        its target must be a prefix of the other's, in whole segments. The cluster does not let two resources own equal
+        or overlapping targets.
+
+        Args:
+            parameters: The cleanup parameters that the client sent.
+
+        Returns:
+            A target of the form `scheme:/segment/segment`.
+
+        Raises:
+            InvalidParametersError: The parameters do not name a valid target.
         """
 
     def fences(self, parameters: Mapping[str, str]) -> bool:
-        """Whether a late call, however late, spares a target that was re-created meanwhile.
+        """Return True if a delayed `clean` call can never delete a target that was re-created in the meantime.
 
-        Called on the leader before each claim, so it must be fast and perform no I/O. If it returns False, the cluster
-        blocks name and target while such a call may still arrive: see `embargo` in docs/operations/handlers.md.
+        The leader calls this before each claim, so it must be fast and perform no I/O. If it returns False, the cluster
+        blocks the resource's name and target for as long as a delayed call may still arrive. See `embargo` in
+        docs/operations/handlers.md.
+
+        Args:
+            parameters: The cleanup parameters that the client sent.
         """
         del parameters
         return True
 
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
-        """Whether `observe` or `clean` may raise `Keep` for these parameters. Must be fast and perform no I/O.
+        """Return True if `observe` or `clean` may raise `Keep` for these parameters.
 
-        Such a cleanup must be the first of its resource, and `observe` is asked even if its own target is kept.
+        This must be fast and perform no I/O. A cleanup for which it returns True must be its resource's first step, and
+        `observe` is called for that step even if the step's target is already kept.
+
+        Args:
+            parameters: The cleanup parameters that the client sent.
         """
         del parameters
         return False
 
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        """Return the target's current identity: text that changes when the thing is replaced.
+        """Return the target's current identity: a string that changes whenever the target is replaced.
 
-        It is `ABSENT` if nothing is there, and at most 512 printable characters. It is committed with the claim and
-        passed to `clean`, which compares it. By default nothing is observed, and only the token can fence.
+        The identity is committed with the claim and passed to `clean`, which compares it with the target before
+        deleting. The default implementation returns `NOT_OBSERVED`, so only the fencing token protects a newer target.
 
-        Raises `ObservationError`, `NotYet` if the target must be left alone for now, or `Keep`.
+        Args:
+            parameters: The cleanup parameters that the client sent.
+
+        Returns:
+            At most 512 printable characters, or `ABSENT` if the target does not exist.
+
+        Raises:
+            ObservationError: The target cannot be inspected.
+            NotYet: The cleanup must be postponed.
+            Keep: The application has made the resource permanent.
+            WrongStore: The store is missing or has been replaced.
         """
         del parameters
         return NOT_OBSERVED
 
     @abstractmethod
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        """Remove the target. Cancelled at its deadline and when leadership is lost; may be repeated at any time.
+        """Delete the target, and report the outcome.
 
-        It may raise `Keep`. Anything else that it raises counts as a failed attempt that may be retried.
+        The call is cancelled at its deadline, and when this node loses leadership. It may be repeated at any time, so
+        it must be idempotent. Any exception that is not listed below counts as a retryable failure.
+
+        Args:
+            call: The target, fencing token, deadline and other details of this attempt.
+
+        Raises:
+            Keep: The application has made the resource permanent, and nothing was deleted.
+            WrongStore: The store is missing or has been replaced, and nothing was changed.
         """
 
     def check(self) -> Sequence[str]:
-        """Return the problems of the handler's environment for `config check`, each a sentence with a remedy.
+        """Check the handler's environment for `config check`, and return one sentence, with a remedy, per problem.
 
-        It may block to read files, resolve names, or connect for a few seconds. It leaves nothing changed,
-        requests no cleanup, and needs no `start`. Settings were checked when the handler was made.
+        This method may block for a few seconds to read files, resolve names or connect. It must leave nothing changed,
+        must request no cleanup, and must work without `start`. The settings were already validated when the handler was
+        created.
         """
         return ()
 
     def watched_files(self) -> Sequence[str]:
-        """Name the files that `start` reads, such as keys and certificates. Performs no I/O.
+        """Return the paths of the files that `start` reads, such as keys and certificates. Must perform no I/O.
 
-        When one changes, a new handler is made and started, and this one is stopped after its last call. The same
-        happens when the file of a secret among the options changes.
+        When one of the files changes, the node creates and starts a new handler, and stops this one after its last
+        call. The node does the same when a file changes from which a secret option was read.
         """
         return ()
 
     def list_stores(self) -> Sequence[Store]:
-        """Describe where the handler deletes. Called for every acquire, so it must be fast and perform no I/O.
+        """Return the stores in which this handler deletes things.
 
-        Credentials, timeouts and limits are no part of that. If it returns nothing, all options but the secrets count.
+        This is called for every acquire, so it must be fast and perform no I/O. Leave credentials, timeouts and limits
+        out of the descriptions. If the result is empty, all non-secret options are treated as the store's description.
         """
         return ()
 
     def list_temporary_roots(self) -> Sequence[TemporaryRoot]:
-        """Describe where `temp_file` and `use` work with this handler. Must be fast and perform no I/O."""
+        """Return the roots in which `temp_file` and `use` work with this handler. Must be fast and perform no I/O."""
         return ()
 
     def list_space(self) -> Sequence[Space]:
-        """Tell how full the stores were when they were last measured. Must be fast and perform no I/O."""
+        """Return the most recently measured disk usage of each store. Must be fast and perform no I/O."""
         return ()
 
     async def identify_stores(self) -> Mapping[str, str]:
-        """Reach the stores, and return the id that each has given itself, by `Store.name`. Omit those that have none.
+        """Read the unique id of each store from the store itself.
 
-        Every node calls it after `probe`, and then every few seconds. If it raises or hangs, the handler is disabled on
-        this node with the error as the reason. Until its next return, act only in the stores with these ids, and
-        otherwise raise `WrongStore`.
+        Every node calls this after `probe`, and then every few seconds. If it raises or hangs, the handler is disabled
+        on this node, with the error as the reason. Until the next call returns, `observe` and `clean` must act only in
+        the stores that have these ids, and must otherwise raise `WrongStore`.
+
+        Returns:
+            The ids by `Store.name`. Omit stores that have no id.
         """
         return {}
 
     async def start(self) -> None:  # noqa: B027 - most handlers have nothing to open
-        """Open what the handler needs, without waiting for the network. Targets are derived only after it succeeds.
+        """Open the files and clients that the handler needs, without waiting for the network.
 
-        If it raises, the handler is disabled on this node with the error as the reason, and is started again later.
+        `canonical_target` is called only after this has succeeded. If it raises, the handler is disabled on this node,
+        with the error as the reason, and is started again later.
         """
 
-    async def probe(self) -> None:  # noqa: B027 - likewise
-        """Connect to the remote system, and raise if it cannot be used safely. Changes nothing.
+    async def probe(self) -> None:  # noqa: B027 - overriding it is optional
+        """Connect to the remote system, and raise an exception if it cannot be used safely. Must change nothing.
 
-        Called after `start`, and again until it succeeds. Meanwhile the handler is disabled: clients may name it, and
-        its cleanups wait. `str()` of the error is shown as the reason, so it must not contain a secret.
+        This is called after `start`, and retried until it succeeds. Until then the handler is disabled: clients may
+        name it in cleanups, but those cleanups wait. The exception's message is shown as the reason, so it must not
+        contain a secret.
         """
 
-    async def stop(self) -> None:  # noqa: B027 - likewise
-        """Close it again. No call is running, and none follows."""
+    async def stop(self) -> None:  # noqa: B027 - most handlers have nothing to close
+        """Close whatever `start` opened. No other call is running at this point, and none follows."""

@@ -1,7 +1,8 @@
-"""What passes between the executor and a built-in handler that deletes rows in committed batches.
+"""The types that the executor exchanges with a built-in handler that deletes rows in several transactions.
 
-`observe` returns a `BatchedIdentity`. The executor then reserves some batches in the claim, and calls `clean` with a
-`BatchedCall`. The handler counts its commits in that call's `Tally`, so the count is known even if the call times out.
+`observe` returns a `BatchedIdentity`. The executor then reserves a number of batches in the claim, and calls `clean`
+with a `BatchedCall`. The handler counts its commits in that call's `Tally`, so the executor knows the count even if the
+call times out.
 """
 
 from collections.abc import Callable
@@ -15,37 +16,37 @@ class BatchedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have s
     """The identity of a target that is deleted in batches."""
 
     batches_max: tuple[int, ...]
-    """The limit of each batched step, in their order."""
+    """The maximum number of batches for each batched step, in step order."""
 
     def __new__(cls, identity: str, batches_max: tuple[int, ...]) -> Self:
-        made = super().__new__(cls, identity)
-        made.batches_max = batches_max
-        return made
+        instance = super().__new__(cls, identity)
+        instance.batches_max = batches_max
+        return instance
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one transaction has touched."""
+    """The step that one transaction ran, and the number of rows that it affected."""
 
     step: int | None
-    """Which of the batched steps has touched rows, from 0. None in the last batch, which runs the later steps."""
+    """The index of the batched step that affected rows. None for the final batch, which runs the remaining steps."""
     rows: int = 0
 
 
 class Tally:
-    """The batches of one claim: how many each batched step may commit, and how many it has committed."""
+    """Counts the batches that each batched step has committed under one claim, against the number reserved for it."""
 
     def __init__(self, reserved: tuple[int, ...], is_held_back: Callable[[], bool] = lambda: False) -> None:
         self.reserved = reserved
-        """It is 0 for a step that has reached its `batches_max`."""
+        """The number of batches that each step may commit. It is 0 for a step that has reached its `batches_max`."""
         self.is_held_back = is_held_back
-        """Whether a pause, a hold or the like has come since the claim."""
+        """Returns True if a pause, a hold or a similar obstacle to the cleanup has appeared since the claim."""
         self.committed = [0] * len(reserved)
         self.rows = 0
         self.unconfirmed: Batch | None = None
-        """The batch whose commit may have been sent, and has no answer."""
+        """The batch whose commit may have been sent to the database, but has not been acknowledged."""
         self.is_at_limit = False
-        """Whether a step has found more rows after its `batches_max`."""
+        """True if a step has committed `batches_max` batches and still found more rows."""
 
     def may_commit(self, step: int) -> bool:
         return self.committed[step] < self.reserved[step]

@@ -1,12 +1,13 @@
-"""The base of the `http` and `grpc` handlers: allowed addresses, answers, headers, paths and TLS.
+"""Code that the `http` and `grpc` handlers share: address checks, response parsing, headers, paths and TLS.
 
 Invariants:
 
-- A handler connects only to public addresses and to those that the operator allows. It uses the addresses that were
-  checked, never a second answer of the resolver.
-- One refused address refuses the whole name. An IPv4 address embedded in an IPv6 one is checked as well.
-- A cloud's metadata address must be allowed by itself: a network that contains it is not enough.
-- TLS always verifies the certificate and the name. No option turns that off.
+- A handler connects only to public addresses and to addresses that the operator allows. It connects to exactly the
+  addresses that were checked, and never resolves the name again in between.
+- If one address of a host name is forbidden, the whole name is refused. An IPv4 address that is embedded in an IPv6
+  address is checked as well.
+- A cloud metadata address must be allowed individually. Allowing a network that contains it is not enough.
+- TLS always verifies the certificate and the host name. No option turns that off.
 - No error contains a secret or the content of a file.
 
 Must not know: which service is called.
@@ -40,14 +41,14 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 PORTS = {"http": 80, "https": 443}
 NETWORKS_MAX = 64
 RESOLVED_MAX = 16
-"""At most this many addresses of one name are tried."""
+"""The maximum number of IP addresses that are tried for one host name."""
 RESOLVED_FOR_S = 10
-"""How long checked addresses are cached, since many attempts begin together."""
+"""How long resolved and checked addresses are cached. The cache helps because many attempts start together."""
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Resolve = Callable[[str, int], Awaitable[Sequence[str]]]
-"""Names to addresses, as text. Raises `OSError`."""
+"""A function that resolves a host name and port to IP address strings. It raises `OSError`."""
 
 _METADATA = frozenset(
     ipaddress.ip_address(text)
@@ -59,7 +60,7 @@ _METADATA = frozenset(
         "fd00:ec2::23",
         "fd20:ce::254",  # Google
         "100.100.100.200",  # Alibaba
-        "168.63.129.16",  # Azure; it looks like a public address
+        "168.63.129.16",  # Azure, although the address is in a public range
         "192.0.0.192",  # Oracle
         "fe80::a9fe:a9fe",  # OpenStack
         "fd00:a9fe:a9fe::1",  # Akamai
@@ -68,8 +69,8 @@ _METADATA = frozenset(
 _GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
 _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")  # RFC 6052
 _NAT64_LOCAL = ipaddress.IPv6Network("64:ff9b:1::/48")  # RFC 8215
-_COMPATIBLE = ipaddress.IPv6Network("::/96")  # RFC 4291 section 2.5.5.1, out of use
-_FORMER = ipaddress.ip_network("::/127")  # unspecified and loopback, which merely look compatible
+_IPV4_COMPATIBLE = ipaddress.IPv6Network("::/96")  # RFC 4291 section 2.5.5.1, deprecated
+_UNSPECIFIED_AND_LOOPBACK = ipaddress.ip_network("::/127")  # `::` and `::1` embed no IPv4 address.
 _SHARED = ipaddress.IPv4Network("100.64.0.0/10")  # RFC 6598
 _NAME = re.compile(
     r"(?=.{1,253}\Z)(?:[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?\.)*[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?\.?"
@@ -78,79 +79,90 @@ _NUMBER = re.compile(r"(?:[0-9]+|0[xX][0-9A-Fa-f]*)")
 
 
 class AddressRefusedError(Exception):
-    """A name resolves to a forbidden address. `str()` names the option that would allow it."""
+    """Raised when a host resolves to a forbidden address. The message names the option that would allow the address."""
 
 
 class AllowedAddresses:
-    """What one handler may connect to. Any thread."""
+    """The IP addresses that a handler may connect to: all public ones, plus the given networks. Thread-safe."""
 
     def __init__(self, networks: Sequence[Network]) -> None:
         self._networks = tuple(networks)
 
     def refusal(self, text: str) -> str | None:
-        """Why this address must not be connected to, or None. `text` is an address as a resolver gives it."""
-        address = ipaddress.ip_address(text.partition("%")[0])  # the interface does not matter
-        kind = self._refused_kind(address)
-        return None if kind is None else f"{address} is {kind}; name it in `allow_addresses` if that is meant"
+        """Return the reason why connecting to the IP address `text` is forbidden, or None if it is allowed."""
+        address = ipaddress.ip_address(text.partition("%")[0])  # Ignore an IPv6 zone such as `%eth0`.
+        kind = self._describe_if_forbidden(address)
+        if kind is None:
+            return None
+        return f"{address} is {kind}; name it in `allow_addresses` if that is meant"
 
-    async def resolve(self, host: str, port: int, by: Resolve) -> tuple[str, ...]:
-        """Addresses of `host`, each of which may be connected to. Raises `AddressRefusedError`, `OSError`."""
-        found = (host,) if _is_address(host) else tuple(dict.fromkeys(await by(host, port)))[:RESOLVED_MAX]
-        return self.checked(host, found)
+    async def resolve(self, host: str, port: int, resolver: Resolve) -> tuple[str, ...]:
+        """Resolve `host`, and return its addresses if all are allowed. Raises `AddressRefusedError` or `OSError`."""
+        if _is_ip_address(host):
+            return self.require_allowed(host, (host,))
+        unique = tuple(dict.fromkeys(await resolver(host, port)))
+        return self.require_allowed(host, unique[:RESOLVED_MAX])
 
-    def checked(self, host: str, found: Sequence[str]) -> tuple[str, ...]:
-        """`found` if there are any and all may be connected to. Raises `AddressRefusedError`, `OSError`."""
+    def require_allowed(self, host: str, found: Sequence[str]) -> tuple[str, ...]:
+        """Return the addresses `found` for `host` after checking them.
+
+        Raises `AddressRefusedError` if any address is forbidden, and `OSError` if there are none.
+        """
         if not found:
             raise OSError(f"{host} has no address")
         for text in found:
             reason = self.refusal(text)
             if reason is not None:
-                named = reason if text == host else f"{host} leads to {text}, and {reason}"
-                raise AddressRefusedError(named)
+                message = reason if text == host else f"{host} leads to {text}, and {reason}"
+                raise AddressRefusedError(message)
         return tuple(found)
 
-    def _refused_kind(self, address: Address) -> str | None:
-        inner = _embedded(address)
+    def _describe_if_forbidden(self, address: Address) -> str | None:
+        """Return a description of a forbidden address, such as "a loopback address", or None if it is allowed."""
+        inner = _extract_embedded_ipv4(address)
         if address in _METADATA or inner in _METADATA:
-            alone = any(each.num_addresses == 1 and address in each for each in self._networks)
-            return None if alone else "an address from which a cloud hands out credentials"
-        named = any(address.version == each.version and address in each for each in self._networks)
+            is_listed_individually = any(each.num_addresses == 1 and address in each for each in self._networks)
+            return None if is_listed_individually else "an address from which a cloud hands out credentials"
+        is_listed = any(address.version == each.version and address in each for each in self._networks)
         if inner is not None:
-            kind = self._refused_kind(inner)
+            kind = self._describe_if_forbidden(inner)
             if kind is not None:
                 return f"the IPv4 address {inner} in another form, which is {kind}"
-            return None if named else f"the IPv4 address {inner} in another form"
-        return None if named else _kind(address)
+            return None if is_listed else f"the IPv4 address {inner} in another form"
+        return None if is_listed else _describe_if_not_public(address)
 
 
-def _kind(address: Address) -> str | None:
-    """Describe an address that is not public. None for a public one."""
+def _describe_if_not_public(address: Address) -> str | None:
+    """Return a description of an address that is not public, such as "a loopback address", or None if it is public."""
+    is_shared = address.version == 4 and address in _SHARED  # noqa: PLR2004 - IPv4
     kinds = (
         (address.is_loopback, "a loopback address"),
         (address.is_link_local, "a link-local address"),
         (address.is_multicast, "a multicast address"),
         (address.is_unspecified, "the unspecified address"),
-        (address in _SHARED if address.version == 4 else False, "a carrier's shared address"),  # noqa: PLR2004 - IPv4
+        (is_shared, "a carrier's shared address"),
         (address.is_private, "a private or reserved address"),
         (not address.is_global, "not a public address"),
         (address.version == 6 and address not in _GLOBAL_UNICAST, "not a public address"),  # noqa: PLR2004 - IPv6
     )
-    return next((kind for holds, kind in kinds if holds), None)
+    return next((kind for applies, kind in kinds if applies), None)
 
 
-def _embedded(address: Address) -> ipaddress.IPv4Address | None:
-    """The IPv4 address that is embedded in an IPv6 address, if any."""
+def _extract_embedded_ipv4(address: Address) -> ipaddress.IPv4Address | None:
+    """Return the IPv4 address that is embedded in an IPv6 address, or None if there is none."""
     if isinstance(address, ipaddress.IPv4Address):
         return None
     if address.teredo is not None:
         return address.teredo[1]
-    if address in _NAT64 or address in _NAT64_LOCAL or (address in _COMPATIBLE and address not in _FORMER):
+    is_nat64 = address in _NAT64 or address in _NAT64_LOCAL
+    is_ipv4_compatible = address in _IPV4_COMPATIBLE and address not in _UNSPECIFIED_AND_LOOPBACK
+    if is_nat64 or is_ipv4_compatible:
         return ipaddress.IPv4Address(int(address) & 0xFFFF_FFFF)
     return address.ipv4_mapped or address.sixtofour
 
 
 def read_networks(handler: str, given: Sequence[str]) -> AllowedAddresses:
-    """Read `allow_addresses`. Raises `HandlerSettingsError`."""
+    """Parse the option `allow_addresses`. Raises `HandlerSettingsError` if it is invalid."""
     option = "allow_addresses"
     remedy = "write addresses and networks, as in 10.1.0.0/16, 127.0.0.1 or fd00:1::/64"
     if len(given) > NETWORKS_MAX:
@@ -165,28 +177,32 @@ def read_networks(handler: str, given: Sequence[str]) -> AllowedAddresses:
 
 
 def host_problem(host: str) -> str | None:
-    """Return what is wrong with a host, given without brackets. None for a plain name or address.
+    """Return why `host` (without IPv6 brackets) is not a valid host name or IP address, or None if it is valid.
 
     `2130706433`, `0x7f.1` and `0177.0.0.1` are refused: some parsers read them as names, others as 127.0.0.1.
     """
-    if _is_address(host):
+    if _is_ip_address(host):
         return None
-    if _NUMBER.fullmatch(host.rstrip(".").rpartition(".")[2]):
+    last_label = host.rstrip(".").rpartition(".")[2]
+    if _NUMBER.fullmatch(last_label):
         return "is a number that resolvers take for an address; write that address in full, as in 192.0.2.7"
     return None if _NAME.fullmatch(host) else "is not a plain host name"
 
 
 def check_host(handler: str, option: str, host: str, allow_addresses: Sequence[str], remedy: str) -> None:
-    """Refuse a malformed host and a forbidden address. A name's addresses are checked when it is resolved."""
+    """Raise `HandlerSettingsError` if `host` is malformed, or is a forbidden IP address.
+
+    The addresses of a host name are checked later, when the name is resolved.
+    """
     if problem := host_problem(host):
         raise HandlerSettingsError(handler, option, f"its host {problem}", remedy)
     allowed = read_networks(handler, allow_addresses)
-    if _is_address(host) and (refusal := allowed.refusal(host)):
+    if _is_ip_address(host) and (refusal := allowed.refusal(host)):
         raise HandlerSettingsError(handler, option, *refusal.split("; ", 1))
 
 
 def split_url(handler: str, option: str, url: str, remedy: str) -> SplitResult:
-    """Parse an http or https address that has a host. Raises `HandlerSettingsError`."""
+    """Parse an http or https URL. Raises `HandlerSettingsError` if it is invalid or has no host."""
     try:
         parts = urlsplit(url)
         port = parts.port
@@ -197,25 +213,32 @@ def split_url(handler: str, option: str, url: str, remedy: str) -> SplitResult:
     return parts
 
 
-def plain_host(host: str) -> str:
-    """The canonical form of a valid host, for comparing."""
-    return str(ipaddress.ip_address(host)) if _is_address(host) else host.lower().rstrip(".")
+def normalize_host(host: str) -> str:
+    """Return the canonical form of a valid host name or IP address, so that hosts can be compared."""
+    return str(ipaddress.ip_address(host)) if _is_ip_address(host) else host.lower().rstrip(".")
 
 
 def place_of(host: str, port: int | None) -> str:
-    """A host and its port, if it has one, in the spelling that the cluster records."""
-    host = plain_host(host)
-    host = "localhost" if host in ("127.0.0.1", "::1") else f"[{host}]" if ":" in host else host
+    """Format a host and an optional port in the canonical form that the cluster records in `Store.place`."""
+    host = normalize_host(host)
+    if host in ("127.0.0.1", "::1"):
+        host = "localhost"
+    elif ":" in host:
+        host = f"[{host}]"
     return f"{host}:{port}" if port else host
 
 
 def place_of_url(url: str) -> str:
-    """The server of a valid address. Scheme and default port are left out, so that turning TLS on moves nothing."""
+    """Return the host and port of a valid URL, in the canonical form that the cluster records in `Store.place`.
+
+    The scheme and the default port are omitted, so that enabling TLS does not look like a move to another store.
+    """
     parts = urlsplit(url)
-    return place_of(parts.hostname or "", None if parts.port == PORTS[parts.scheme] else parts.port)
+    port = None if parts.port == PORTS[parts.scheme] else parts.port
+    return place_of(parts.hostname or "", port)
 
 
-def _is_address(host: str) -> bool:
+def _is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -224,66 +247,75 @@ def _is_address(host: str) -> bool:
 
 
 async def resolve_by_system(host: str, port: int) -> Sequence[str]:
-    """Ask the machine's resolver, in a thread of the loop's own."""
+    """Resolve a host name with the system resolver, in the event loop's default thread pool."""
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return [str(each[4][0]) for each in found]
 
 
 def resolve_blocking(host: str, port: int) -> Sequence[str]:
-    """Ask the machine's resolver, in this thread."""
+    """Resolve a host name with the system resolver, blocking the current thread."""
     return [str(each[4][0]) for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
 
 
-# -- Texts and delays in answers ---------------------------------------------------------------------------------------
+# -- Response text and retry delays ------------------------------------------------------------------------------------
 
 ANSWER_CHARACTERS_SHOWN = 200
-AGAIN_S_MIN, AGAIN_S_MAX = 1.0, 86_400.0
-"""Bounds for the delay that a service asks for."""
+AGAIN_S_MIN = 1.0
+"""The shortest retry delay that a service can request."""
+AGAIN_S_MAX = 86_400.0
+"""The longest retry delay that a service can request."""
 SECRET_CHARACTERS_MIN = 8
-"""Shorter words, such as `Bearer`, are no secrets."""
+"""The minimum length at which a word of a credential is redacted. Shorter words, such as `Bearer`, are not secret."""
 
 
 def secrets_in(values: Iterable[str]) -> tuple[str, ...]:
-    """The parts of credentials that a service may echo, as in `invalid token …`."""
+    """Return the words in these credentials that must be redacted if a service echoes them, as in `invalid token …`."""
     words = {word for value in values for word in value.split() if len(word) >= SECRET_CHARACTERS_MIN}
-    return tuple(sorted(words, key=len, reverse=True))  # one may be a part of another
+    return tuple(sorted(words, key=len, reverse=True))  # Longest first, because one secret may contain another.
 
 
 def shown(answer: bytes | str, secrets: Sequence[str] = ()) -> str:
-    """Return `: ` and the beginning of an answer on one line, with `secrets` hidden. Empty for an empty answer."""
-    given = without_secrets(answer.decode("utf-8", "replace") if isinstance(answer, bytes) else answer, secrets)
-    text = "".join(each if each.isprintable() else " " for each in given[: 4 * ANSWER_CHARACTERS_SHOWN])
+    """Format the start of a response body as a suffix for an error message: `: ` and one line, with `secrets` redacted.
+
+    Returns "" for an empty body.
+    """
+    decoded = answer.decode("utf-8", "replace") if isinstance(answer, bytes) else answer
+    redacted = without_secrets(decoded, secrets)
+    text = "".join(each if each.isprintable() else " " for each in redacted[: 4 * ANSWER_CHARACTERS_SHOWN])
     text = " ".join(text.split())[:ANSWER_CHARACTERS_SHOWN]
     return f": {text}" if text else ""
 
 
-def again_in(seconds: float) -> float:
-    """Clamp a delay to the bounds."""
+def clamp_retry_delay(seconds: float) -> float:
+    """Limit a retry delay that a service requested to between one second and one day."""
     return min(max(seconds, AGAIN_S_MIN), AGAIN_S_MAX)
 
 
 def retry_after_s(headers: Mapping[str, str], now_s: float) -> float | None:
-    """Read `Retry-After` (RFC 9110 section 10.2.3) as seconds within the bounds. None if it is missing or invalid.
+    """Return the clamped delay of `Retry-After` (RFC 9110 section 10.2.3), or None if it is missing or invalid.
 
-    A date counts from the answer's `Date`, or without one from `now_s`, which is Unix time.
+    If the header holds a date, the delay counts from the response's `Date` header, or else from the Unix time `now_s`.
     """
-    said = headers.get("Retry-After", "").strip()
-    if said.isascii() and said.isdigit():
-        return again_in(float(said))
-    until_s = _date_s(said)
+    value = headers.get("Retry-After", "").strip()
+    if value.isascii() and value.isdigit():
+        return clamp_retry_delay(float(value))
+    until_s = _parse_http_date(value)
     if until_s is None:
         return None
-    answered_s = _date_s(headers.get("Date", ""))
-    return again_in(until_s - (now_s if answered_s is None else answered_s))
+    answered_s = _parse_http_date(headers.get("Date", ""))
+    since_s = now_s if answered_s is None else answered_s
+    return clamp_retry_delay(until_s - since_s)
 
 
-def _date_s(text: str) -> float | None:
-    """A date in any of HTTP's three forms, in seconds since 1970; None for anything else."""
+def _parse_http_date(text: str) -> float | None:
+    """Parse a date in any of HTTP's three formats to seconds since 1970. Returns None if it is invalid."""
     try:
-        read = parsedate_to_datetime(text)
+        date = parsedate_to_datetime(text)
     except (ValueError, OverflowError):
         return None
-    return (read if read.tzinfo else read.replace(tzinfo=UTC)).timestamp()
+    if not date.tzinfo:
+        date = date.replace(tzinfo=UTC)
+    return date.timestamp()
 
 
 # -- Values of headers and metadata ------------------------------------------------------------------------------------
@@ -292,8 +324,11 @@ VALUE_BYTES_MAX = 8_192
 _SENDABLE = re.compile(r"[\x21-\x7e](?:[\x20-\x7e]*[\x21-\x7e])?")  # RFC 9110 section 5.5, without obs-text
 
 
-def check_sendable(handler: str, option: str, value: str) -> None:
-    """Raises `HandlerSettingsError`, which does not quote the value."""
+def check_header_value(handler: str, option: str, value: str) -> None:
+    """Raise `HandlerSettingsError` if `value` is not valid in a header or in gRPC metadata.
+
+    The error omits the value.
+    """
     if len(value) > VALUE_BYTES_MAX or not _SENDABLE.fullmatch(value):
         remedy = f"use 1 to {VALUE_BYTES_MAX} printable ASCII characters"
         raise HandlerSettingsError(handler, option, "its value cannot be sent", remedy)
@@ -306,9 +341,10 @@ SEGMENTS_MAX = 64
 
 
 def path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) -> list[str]:
-    """Split `path`, the only parameter. The rules are strict, so that one thing has one path.
+    """Validate the cleanup parameter `path`, which must be the only parameter, and split it into segments.
 
-    `slash_at_end` allows a trailing slash. Raises `InvalidParametersError`.
+    The rules are strict, so that two different paths cannot name the same thing. `slash_at_end` allows a trailing
+    slash. Raises `InvalidParametersError`.
     """
     check_keys(parameters, ("path",), "give `path` alone")
     path = parameters.get("path", "")
@@ -324,7 +360,8 @@ def path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) 
             raise InvalidParametersError(
                 "path", problem, r"use printable text without \, %, ? and #; it is encoded for you"
             )
-    segments = (path.removesuffix("/") if slash_at_end else path).split("/")
+    trimmed = path.removesuffix("/") if slash_at_end else path
+    segments = trimmed.split("/")
     if any(segment in ("", ".", "..") for segment in segments):
         raise InvalidParametersError(
             "path", "contains an empty segment, `.` or `..`", "name the path plainly, as in rows/42"
@@ -340,29 +377,32 @@ def path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) 
 
 
 class TlsOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The table `tls` of a handler."""
+    """The options in the `tls` table of a handler's configuration."""
 
     authority: str = ""
-    """A PEM file of the authorities that sign the service's certificate; by default, those of the machine."""
+    """The path of a PEM file with the CAs that sign the service's certificate. Defaults to the system's CAs."""
     certificate: str = ""
-    """A PEM file of the certificate that the node shows, its chain included; by default it shows none."""
+    """The path of a PEM file with the node's client certificate and its chain. By default, none is presented."""
     key: str = ""
-    """A PEM file of its key, not encrypted. Both or neither."""
+    """The path of a PEM file with the client certificate's unencrypted key. Set it together with `certificate`."""
     server_name: str = ""
-    """The name that the service's certificate must bear; by default, the host of the address."""
+    """The name that the service's certificate must match. Defaults to the host in the service's address."""
 
     @property
     def files(self) -> dict[str, str]:
-        """The configured paths, by option."""
+        """The paths of the configured PEM files, by option name."""
         return {name: path for name in ("authority", "certificate", "key") if (path := getattr(self, name))}
 
-    def other_name_than(self, host: str) -> str:
-        """`server_name` unless it is this host's. A balancer may choose the service by it."""
-        return "" if plain_host(self.server_name) == plain_host(host) else plain_host(self.server_name)
+    def server_name_override(self, host: str) -> str:
+        """Return the normalized `server_name` if it differs from `host`, and otherwise "".
+
+        The override is part of a store's description, because a load balancer may use it to choose the service.
+        """
+        return "" if normalize_host(self.server_name) == normalize_host(host) else normalize_host(self.server_name)
 
 
 def check_tls(handler: str, options: TlsOptions) -> None:
-    """Check what can be checked without reading the files. Raises `HandlerSettingsError`."""
+    """Validate the TLS options without reading their files. Raises `HandlerSettingsError`."""
     if bool(options.certificate) != bool(options.key):
         missing = "key" if options.certificate else "certificate"
         raise HandlerSettingsError(handler, f"tls.{missing}", "is missing", "give `certificate` and `key`, or neither")
@@ -374,25 +414,25 @@ def check_tls(handler: str, options: TlsOptions) -> None:
 
 
 def load_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
-    """A context for connecting; reads files. Raises `HandlerSettingsError`."""
-    read_pems(handler, options)  # its errors are more precise
+    """Read the TLS files, and return a client `SSLContext`. Raises `HandlerSettingsError`."""
+    read_pems(handler, options)  # This reports unreadable files more precisely than `ssl` does.
     try:
         with pem_path(options.authority) if options.authority else nullcontext() as authority:
             context = ssl.create_default_context(cafile=authority)
     except (OSError, ValueError) as error:
-        raise _unusable(handler, "authority", options.authority) from error
+        raise _unusable_file_error(handler, "authority", options.authority) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if options.certificate:
         try:
             with pem_path(options.certificate) as certificate, pem_path(options.key) as key:
-                context.load_cert_chain(certificate, key, password=_no_password)
+                context.load_cert_chain(certificate, key, password=_reject_encrypted_key)
         except (OSError, ValueError) as error:
-            raise _unusable(handler, "certificate", options.certificate) from error
+            raise _unusable_file_error(handler, "certificate", options.certificate) from error
     return context
 
 
 def read_pems(handler: str, options: TlsOptions) -> dict[str, bytes]:
-    """The contents of the configured files, by option. Raises `HandlerSettingsError`."""
+    """Return the contents of the configured PEM files, by option name. Raises `HandlerSettingsError`."""
     pems = {}
     for name, path in options.files.items():
         try:
@@ -400,15 +440,16 @@ def read_pems(handler: str, options: TlsOptions) -> dict[str, bytes]:
         except FileError as error:
             raise HandlerSettingsError(handler, f"tls.{name}", error.what, error.remedy) from error
         if b"-----BEGIN " not in pems[name]:
-            raise _unusable(handler, name, path)
+            raise _unusable_file_error(handler, name, path)
     return pems
 
 
-def _no_password() -> str:
+def _reject_encrypted_key() -> str:
+    """Fail when OpenSSL requests the password of an encrypted key, so that it does not prompt on the terminal."""
     raise ValueError("the key is encrypted")
 
 
-def _unusable(handler: str, name: str, path: str) -> HandlerSettingsError:
+def _unusable_file_error(handler: str, name: str, path: str) -> HandlerSettingsError:
     remedy = "put PEM files there that belong together, the key without a password"
     return HandlerSettingsError(handler, f"tls.{name}", f"{path} cannot be used", remedy)
 
@@ -423,16 +464,19 @@ class ServiceOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
 
     tls: TlsOptions = TlsOptions()
     compares_tokens: bool = False
-    """Whether the service spares what was written under a higher token than a call's."""
+    """True if the service compares fencing tokens, and never deletes data with a higher token than the request's."""
     allow_addresses: list[str] = []
-    """Networks beyond the public ones that the service may be in."""
+    """The non-public networks and addresses that the handler may connect to."""
 
 
 OptionsT = TypeVar("OptionsT", bound=ServiceOptions)
 
 
 class ServiceHandler(Handler, Generic[OptionsT]):
-    """Asks a service to remove a path. Only the service can fence."""
+    """The base class of handlers that ask a remote service to delete a path.
+
+    The handler cannot check fencing tokens itself, so it fences only if the service compares them.
+    """
 
     slash_at_end: ClassVar[bool] = False
 
@@ -456,7 +500,8 @@ class ServiceHandler(Handler, Generic[OptionsT]):
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        return f"{self.scheme}:/{self._name}/{'/'.join(path_segments(parameters, slash_at_end=self.slash_at_end))}"
+        path = "/".join(path_segments(parameters, slash_at_end=self.slash_at_end))
+        return f"{self.scheme}:/{self._name}/{path}"
 
     @override
     def fences(self, parameters: Mapping[str, str]) -> bool:

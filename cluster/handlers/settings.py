@@ -1,7 +1,7 @@
-"""The typed settings of each handler, and the strict reading of its options.
+"""The typed settings of each handler, and strict parsing of handler options.
 
-Invariants: an unknown option is an error. An error names handler and option, and gives a remedy. It repeats no value,
-since any value may be a secret.
+Invariants: an unknown option is an error. Each error names the handler and the option, and gives a remedy. An error
+never quotes a value, since any value may be a secret.
 
 Must not know: TOML, environment variables and flags, which `cluster.config` reads and checks against the bounds here.
 """
@@ -28,9 +28,12 @@ ATTEMPTS_MAX = 1_000
 RATE_ATTEMPTS_MAX = 1_000_000
 BURST_MAX = 100_000
 EMBARGO_MS = 20 * 60_000
-"""Linux retransmits a connection's unacknowledged data for about 16 minutes."""
+"""The default embargo: how long a name stays blocked after a deletion by a handler that cannot fence.
+
+It has to outlast a delayed request, and Linux retransmits unacknowledged TCP data for about 16 minutes.
+"""
 UNFENCED = "unfenced: "
-"""Begins the identity of a target that a late call would not spare, although its handler `fences` as a rule."""
+"""An identity prefix that marks one target as unprotected against delayed deletes, although `fences` returns True."""
 
 _PATH = re.compile(r"(?P<problem>.*?)(?: - at `\$\.?(?P<path>[^`]*)`)?", re.DOTALL)
 
@@ -38,7 +41,7 @@ OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 
 
 class HandlerSettingsError(ProblemError, ValueError):
-    """A handler cannot be made from its settings. `option` is the key at fault, "" when it is the handler itself."""
+    """Raised when a handler's settings are invalid. `option` is the invalid key, or "" for the handler as a whole."""
 
     def __init__(self, handler: str, option: str, problem: str, remedy: str) -> None:
         self.key = f"handlers.{handler}.{option}" if option else f"handlers.{handler}"
@@ -49,12 +52,12 @@ class HandlerSettingsError(ProblemError, ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """A number of attempts per period."""
+    """A rate limit for a handler, as a number of attempts per period."""
 
     attempts: int
     period_ms: int
     burst: int
-    """How many may begin at once after a quiet time."""
+    """The number of attempts that may start together after an idle period."""
 
     @property
     def apart_ns(self) -> int:
@@ -64,51 +67,57 @@ class Rate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandlerSettings:
-    """One handler as the operator registered it."""
+    """The operator's configuration of one handler."""
 
     name: str
-    """What clients call it."""
+    """The name by which clients refer to the handler."""
     kind: str
-    """A built-in kind, or the name of an entry point."""
+    """The type of the handler: a built-in one such as `file`, or the name of a plug-in's entry point."""
     options: Mapping[str, object]
-    """The handler's own options. Each secret among them is a `Secret`."""
+    """The options that are specific to this kind of handler. Secret values are wrapped in `Secret`."""
     read_again: Callable[[], Mapping[str, object]] | None = field(default=None, compare=False, repr=False)
-    """Returns `options` with the secrets read anew from their sources. Blocks. Raises `HandlerSettingsError`."""
+    """A blocking function that returns `options` with all secrets reloaded. It raises `HandlerSettingsError`."""
     slots_max: int | None = None
-    """Attempts of this handler at once; None: an equal share of the executor's slots."""
+    """The maximum number of concurrent attempts. None means an equal share of the executor's slots."""
     attempt_timeout_ms: int | None = None
-    """How long one attempt may take; None: the executor's."""
+    """The timeout of one attempt. None means the executor's default."""
     attempts_max: int | None = None
-    """Failed attempts before a dead letter. The namespace's limit applies if it is lower, or if this is None."""
-    rate: Rate | None = None
-    """How often attempts may begin, on the node that leads; None: whenever there is a slot."""
-    embargo_ms: int | None = None
-    """How long name and target stay blocked after a claim's deadline.
+    """The number of failed attempts after which a cleanup becomes a dead letter.
 
-    None: `EMBARGO_MS` if the handler cannot fence, else 0.
+    The namespace's limit applies if it is lower, or if this is None.
+    """
+    rate: Rate | None = None
+    """The limit on how often the leader starts attempts. None means whenever a slot is free."""
+    embargo_ms: int | None = None
+    """How long a resource's name and target cannot be leased again after the deadline of a claim.
+
+    None means `EMBARGO_MS` if the handler cannot fence, and otherwise 0.
     """
     embargo_after_success: bool = True
-    """If False, only attempts that failed or gave no answer leave an embargo."""
+    """Whether `embargo_ms` also applies after a success. If False, only failed or unanswered attempts cause it."""
 
     def revealed(self) -> dict[str, object]:
-        """The options with secrets in the clear: for the handler alone, never for a log."""
+        """Return the options with all secrets in plain text. Pass the result only to the handler, and never log it."""
         return _Revealed(self.options)
 
     def secret_files(self) -> tuple[str, ...]:
-        """The files that the secrets among the options come from."""
+        """Return the paths of the files from which secret options were read."""
         return tuple(str(each.file) for each in secrets_in(self.options) if each.file is not None)
 
 
 class _Revealed(dict[str, object]):
-    """Options whose values are plain, and which still know which of them were secrets."""
+    """A handler's options with secrets in plain text. `hidden` keeps the originals, to show which were secrets."""
 
     def __init__(self, hidden: Mapping[str, object]) -> None:
         super().__init__({key: reveal(value) for key, value in hidden.items()})
         self.hidden = hidden
 
 
-def secret_at(options: Mapping[str, object], *keys: str) -> Secret | None:
-    """The value at these keys, among the options that a factory got, if it came from a file or a variable."""
+def find_secret(options: Mapping[str, object], *keys: str) -> Secret | None:
+    """Return the `Secret` at the nested `keys`, or None if that option did not come from a file or a variable.
+
+    `options` must be the mapping that was passed to the handler's factory.
+    """
     value: object = options.hidden if isinstance(options, _Revealed) else None
     for key in keys:
         value = value.get(key) if isinstance(value, Mapping) else None
@@ -116,19 +125,23 @@ def secret_at(options: Mapping[str, object], *keys: str) -> Secret | None:
 
 
 def refuse_empty_secret(handler: str, options: Mapping[str, object], *keys: str) -> None:
-    """For an option that turns a protection on: an empty file or variable must not turn it off unnoticed."""
-    if (secret := secret_at(options, *keys)) is not None and not secret.value:
+    """Raise `HandlerSettingsError` if the option at `keys` was read from an empty file or environment variable.
+
+    Use this for options that enable a protection, so that an empty source cannot silently disable it.
+    """
+    secret = find_secret(options, *keys)
+    if secret is not None and not secret.value:
         remedy = "fill it, or leave the option out to do without it"
         raise HandlerSettingsError(handler, ".".join(keys), "its file or variable is empty", remedy)
 
 
 def store_options(**values: object) -> str:
-    """The text for `Store.options`. Empty values are left out, so that a later version can add an option."""
+    """Serialize values for `Store.options`. Empty values are omitted, so that a later version can add an option."""
     return json.dumps({name: value for name, value in values.items() if value}, sort_keys=True)
 
 
 def read_options(handler: str, options: Mapping[str, object], into: type[OptionsT]) -> OptionsT:
-    """Read a handler's options into its own record, strictly. Raises `HandlerSettingsError`."""
+    """Convert a handler's options to the struct type `into`. Raises `HandlerSettingsError` if they do not fit it."""
     try:
         return msgspec.convert(dict(options), into)
     except msgspec.ValidationError as error:
@@ -143,7 +156,10 @@ def read_options(handler: str, options: Mapping[str, object], into: type[Options
 def read_duration_ms(
     handler: str, option: str, written: str, least_ms: int = TIMEOUT_MS_MIN, most_ms: int = TIMEOUT_MS_MAX
 ) -> int:
-    """Read a duration within bounds, by default those of a network timeout. Raises `HandlerSettingsError`."""
+    """Parse a duration option such as `5s`. Raises `HandlerSettingsError` if it is invalid or out of bounds.
+
+    The default bounds are those for a network timeout.
+    """
     try:
         duration_ms = parse_duration_ms(written)
     except DurationError as error:

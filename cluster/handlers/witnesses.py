@@ -1,6 +1,6 @@
-"""What passes between the executor and a built-in handler whose store can show that a thing is in use (I18).
+"""The types that the executor exchanges with a built-in handler that can detect that a target is still in use (I18).
 
-`machine/witnesses.py` decides when it is asked. Other handlers see plain parameters.
+`machine/witnesses.py` decides when the handler must check for use. Other handlers see only ordinary parameters.
 """
 
 from collections.abc import Mapping
@@ -9,15 +9,19 @@ from typing import Self
 from garbagetruck.cluster.handlers.interface import NotYet
 
 LOCKED_AGAIN_S = 2.0
-"""Nothing tells when a lock ends. The machine lengthens this pause while hundreds of things are locked."""
+"""The poll interval for a locked target, since there is no notification when a lock is released.
+
+The state machine lengthens this interval while hundreds of targets are locked.
+"""
 CACHED_MS_MAX = 60_000
-"""How long an NFS client trusts a cached name: the default of its mount option `acdirmax`."""
+"""How long an NFS client may use a cached directory entry. This is the default of the mount option `acdirmax`."""
 
 
 class Doubted(dict[str, str]):
-    """The parameters of `observe`, for a thing that must not be locked, nor have changed within `quiet_ms`.
+    """Parameters for `observe` that also ask the handler to check whether the target is still in use.
 
-    A folder that has changed within `orphaned_for_ms`, and so after its last lease, also waits for its writer.
+    The cleanup must wait if the target is locked, or has changed within the last `quiet_ms`. It must also wait for a
+    folder that is still being written after its last lease ended, which was `orphaned_for_ms` ago.
     """
 
     def __init__(self, parameters: Mapping[str, str], quiet_ms: int, orphaned_for_ms: int = 0) -> None:
@@ -27,27 +31,33 @@ class Doubted(dict[str, str]):
 
 
 class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
-    """What `observe` returns for a thing that other hosts may still reach by its cached name after the cleanup.
+    """The identity of a target that other hosts may still reach through their NFS caches after the cleanup.
 
-    The next holder of that name would write into the trash, so the claim brings an embargo (decision 67).
+    The next holder of the same name would write into the trashed file. So the claim for such a target starts an
+    embargo, during which the name cannot be leased (decision 67).
     """
 
     size_bytes: int | None
     is_cached = True
-    """Tells a worker's client, which cannot import this class."""
+    """A marker attribute for the worker client library, which cannot import this class to use `isinstance`."""
 
     def __new__(cls, identity: str, size_bytes: int | None) -> Self:
-        made = super().__new__(cls, identity)
-        made.size_bytes = size_bytes
-        return made
+        instance = super().__new__(cls, identity)
+        instance.size_bytes = size_bytes
+        return instance
 
 
 class Locked(NotYet):
-    """A process has the lock of an open block."""
+    """Postpones a cleanup because a process still holds the file lock that a client's `with` block took on the
+    target.
+    """
 
     def __init__(self) -> None:
         super().__init__("a program still has its block open, or a child of that program", again_in_s=LOCKED_AGAIN_S)
 
 
 class TimedWait(NotYet):
-    """A wait that ends by itself, such as that for a writer or a retention. No operator is told of it."""
+    """Postpones a cleanup for a reason that ends by itself, such as a recent write or a retention period.
+
+    Operators are not notified of such a wait.
+    """

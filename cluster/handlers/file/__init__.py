@@ -1,4 +1,4 @@
-"""The `file` handler: removes files, and directories where the operator allows it, below configured roots."""
+"""The `file` handler, which deletes files below the configured roots, and directories if the operator allows it."""
 
 from garbagetruck.cluster.handlers.file.handler import FileHandler, FileOptions, file_handlers
 from garbagetruck.cluster.handlers.file.roots import Markers

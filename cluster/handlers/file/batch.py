@@ -1,16 +1,16 @@
-"""What consecutive removals in one thread share: the open folder, the root's lock, and the open trash.
+"""The state that consecutive removals in one thread share: the open folder, the root's lock, and the open trash.
 
-Each system call gives up the interpreter, and may have to wait to get it back. So the files in one folder are
-removed under one hold of the lock, and what cannot change during a hold is looked up once.
+Each system call releases the GIL, and may have to wait to get it back. So files in the same folder are removed without
+releasing the lock in between, and whatever cannot change while the lock is held is looked up only once.
 
 Invariants:
 
-- The lock is held only for calls that a lone removal makes under it, too. It is released before a folder is opened or
-  closed, and removed files are freed after it.
-- No removal begins under a hold that is older than `HOLD_S_MAX`. So others soon get their turn, and a process that was
-  paused between two files checks again that the lock's file is still in place.
+- The lock is held only for calls that a single removal would also make under the lock. It is released before a folder
+  is opened or closed, and the disk blocks of removed files are freed after it is released.
+- No removal starts after the lock has been held for `HOLD_S_MAX`. So other processes get the lock soon, and a process
+  that was paused between two files checks again that the lock file is still in place.
 
-All of this blocks. Must not know: the steps of a removal.
+All methods block. Must not know: the steps of a removal.
 """
 
 import contextlib
@@ -27,17 +27,20 @@ from garbagetruck.cluster.handlers.file.walk import Folders, look
 
 HOLD_S_MAX = 0.01
 FILES_PER_HOLD_MAX = 32
-"""Each keeps a descriptor open until the hold ends."""
+"""The most files to remove before releasing the lock. Each file keeps a descriptor open until the release."""
 
 
 class Batch:
-    """Used by one thread, as a context manager that `free` follows. Raises what `Folders` and `Fence` raise."""
+    """The open folder, lock and trash that consecutive removals in one thread share.
+
+    Use it as a context manager, and call `free` afterwards. Its methods raise the errors of `Folders` and `Fence`.
+    """
 
     def __init__(self, folders: Folders) -> None:
         self.folders = folders
         self._fence: Fence | None = None
         self._table: FenceTable | None = None
-        """None while no lock is held."""
+        """The fencing token table of the locked root, or None while no lock is held."""
         self._hold = contextlib.ExitStack()
         self._hold_ends_s = 0.0
         self._descriptors: list[int] = []
@@ -53,45 +56,54 @@ class Batch:
     def __exit__(self, *_: object) -> None:
         if self._id_file is not None:
             os.close(self._id_file)
-        self.forget()
+        self.reset()
 
-    def id_file(self, name: str) -> int | None:
-        """The root's id file, open for reading; None if it cannot be opened."""
+    def open_id_file(self, name: str) -> int | None:
+        """Return a cached read-only descriptor of the root's id file, or None if the file cannot be opened."""
         if self._id_file is None:
             with contextlib.suppress(OSError):
                 self._id_file = open_plain(name, os.O_RDONLY, dir_fd=self.folders.root())
         return self._id_file
 
     def has_nfs_clients(self, real: str, device: int) -> bool:
-        """Whether the root, which has this path and device, is mounted over NFS, or exported by this machine."""
+        """Return True if the root at this path and device is mounted over NFS, or is exported by this machine."""
         if self._has_nfs_clients is None:
             self._has_nfs_clients = is_nfs(device) or is_exported(real)
         return self._has_nfs_clients
 
-    def opened(self, parents: list[bytes]) -> int | None:
-        """As `Folders.opened`."""
-        if not self.folders.has_open(parents):
-            self.release()
+    def open_folder(self, parents: list[bytes]) -> int | None:
+        """Return a descriptor of the folder that `parents` lead to, or None if the folder does not exist.
+
+        The lock is released first, unless that folder is already open.
+        """
+        if not self.folders.is_cached(parents):
+            self.unlock()
         return self.folders.opened(parents)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Release the lock, and close the cached folder."""
         try:
-            self.release()
+            self.unlock()
         finally:
-            self.folders.forget()
+            self.folders.clear_cache()
 
     def lock(self, fence: Fence) -> FenceTable:
-        """Hold a fence's lock until `release`."""
+        """Take the fence's lock and return its table. If the lock is already held, reuse it unless it is due for
+        release.
+        """
         is_full = len(self._descriptors) >= FILES_PER_HOLD_MAX
         if self._table is None or fence is not self._fence or is_full or time.monotonic() >= self._hold_ends_s:
-            self.release()
+            self.unlock()
             self._hold_ends_s = time.monotonic() + HOLD_S_MAX
             self._fence, self._table = fence, self._hold.enter_context(fence)
         return self._table
 
-    def release(self, *, free_now: bool = False) -> None:
-        """End the hold, if there is one. With `free_now` its removed files do not wait for `free`."""
+    def unlock(self, *, free_now: bool = False) -> None:
+        """Release the lock if it is held, and close the descriptors that were passed to `close_later`.
+
+        The disk blocks of removed files are normally freed later, by `free`. With `free_now`, they are freed
+        immediately.
+        """
         if self._table is None:
             return
         self._table = self._has_trash = self._trash = None
@@ -99,36 +111,52 @@ class Batch:
             self._hold.close()
         finally:
             if self._descriptors and not free_now:
-                self._put_aside()
+                self._park_descriptors_in_socket()
             while self._descriptors:
                 os.close(self._descriptors.pop())
 
-    def _put_aside(self) -> None:
-        """Keep the descriptors' files in a socket's queue, so that one call can free them all."""
-        with contextlib.suppress(OSError):  # then closing frees them, one by one
+    def _park_descriptors_in_socket(self) -> None:
+        """Send the descriptors into a socket pair, which keeps their files alive until one `close` call frees them
+        all.
+        """
+        with contextlib.suppress(OSError):  # If this fails, each file is freed when its descriptor is closed.
             self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             socket.send_fds(self._sockets[0], [b"."], self._descriptors)
 
     def free(self) -> None:
-        """Free the blocks of the removed files. That may wait for the disk, and does not need the interpreter."""
+        """Free the disk blocks of the removed files.
+
+        This may wait for the disk, but does so without holding the GIL.
+        """
         for each in self._sockets:
             each.close()
 
     def close_later(self, descriptor: int) -> None:
-        """Close a descriptor after the hold. The last one of a removed file frees its blocks, which can take long."""
+        """Close a descriptor once the lock is released.
+
+        Closing the last descriptor of a removed file frees its disk blocks, which can be slow.
+        """
         self._descriptors.append(descriptor)
 
     def close_last(self) -> None:
+        """Immediately close the descriptor that was most recently passed to `close_later`."""
         os.close(self._descriptors.pop())
 
     def has_trash(self) -> bool:
-        """Whether the root may have a trash. Only a holder of the lock puts this cluster's things into one."""
+        """Return True if the root may have a trash.
+
+        The result is cached while the lock is held, since only the lock's holder moves this cluster's files into the
+        trash.
+        """
         if self._has_trash is None:
             self._has_trash = look(self.folders.root(), TRASH.encode()) is not None
         return self._has_trash
 
-    def trash(self, owner: int | None) -> Trash:
-        """The root's trash, which is created if need be. Valid during the hold. Raises as `opened_trash`."""
+    def open_trash(self, owner: int | None) -> Trash:
+        """Open the root's trash, creating it if necessary. The result is valid until the lock is released.
+
+        Raises `UntrustedTrashError` or `OSError`.
+        """
         if self._trash is None:
             self._has_trash = True
             self._trash = self._hold.enter_context(opened_trash(self.folders.root(), create=True, owner=owner))

@@ -1,6 +1,6 @@
-"""A root's trash as an operator uses it: list its entries, restore them, and purge them. It needs no cluster.
+"""Lists, restores and purges the entries of a root's trash, for the `trash` commands. No cluster is needed.
 
-A restore replaces nothing, follows no link, and stays below the root. All of this blocks.
+A restore never overwrites anything, follows no symbolic link, and stays below the root. All functions block.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
-from garbagetruck.cluster.handlers.file.sizes import Size, size_of
+from garbagetruck.cluster.handlers.file.sizes import Size, freed_size
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,
@@ -29,8 +29,8 @@ from garbagetruck.cluster.handlers.file.trash import (
     Trash,
     move,
     opened_trash,
-    thing_name,
-    thing_path,
+    trash_entry_name,
+    trash_entry_path,
 )
 from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
@@ -39,8 +39,8 @@ from garbagetruck.cluster.handlers.file.walk import (
     device_of,
     look,
     open_directory,
+    open_subfolder,
     rename_no_replace,
-    step,
 )
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 
@@ -48,45 +48,48 @@ LOCK_WAIT_S = 10.0
 
 
 class TrashError(Exception):
-    """The trash, or one of its entries, cannot be used as asked. `str()` says why."""
+    """Raised when an operation on the trash, or on one of its entries, fails. The message explains why."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A thing in the trash."""
+    """A file or folder in the trash."""
 
     name: str
-    """In its shard."""
+    """The entry's file name within its shard (a subfolder of the trash)."""
     note: Note | None
-    """None if it is lost or damaged."""
+    """The entry's metadata, such as its original path. None if the metadata is lost or damaged."""
     trashed_ms: int
     size: int | None
-    """In bytes; None for a folder."""
-    is_spoiled: bool = False
+    """The file's size in bytes, or None for a folder."""
+    is_partly_purged: bool = False
+    """True for a folder whose purge has begun in place, because the disk was too full to rename it first."""
     gain: Size = field(default_factory=Size)
-    """What its purge frees, without its note and without what is in a folder."""
+    """The space that purging this entry frees, not counting its metadata or a folder's contents."""
 
     @property
     def key(self) -> str:
+        """The first part of the entry's name, which is normally the idempotency key of the cleanup that trashed it."""
         return self.name.partition(".")[0]
 
     @property
     def path(self) -> str:
-        """Relative to the root; empty without a note."""
+        """The entry's original path relative to the root, or "" if its metadata is lost."""
         return "" if self.note is None else self.note.path
 
     @property
     def is_purging(self) -> bool:
-        """Whether it is a folder of which a part may be deleted."""
-        return self.is_spoiled or self.name.endswith(PURGING)
+        """True if this is a folder whose purge has begun, so some of its contents may be gone."""
+        return self.is_partly_purged or self.name.endswith(PURGING)
 
-    def age_order(self) -> tuple[int, int]:
-        """Sorts the oldest first."""
-        return self.trashed_ms, self.note.token if self.note else 0
+    def age_sort_key(self) -> tuple[int, int]:
+        """Return a sort key that puts the oldest entry first."""
+        token = self.note.token if self.note else 0
+        return self.trashed_ms, token
 
 
 class RootTrash:
-    """The trash of one root, which may have none yet. Methods raise `TrashError`."""
+    """The trash of one root. The trash folder need not exist yet. Methods raise `TrashError`."""
 
     def __init__(self, root: Root, descriptor: int, trash: Trash | None) -> None:
         self.root = root
@@ -94,8 +97,10 @@ class RootTrash:
         self._descriptor = descriptor
         self._trash = trash
 
-    def relative(self, path: str) -> str:
-        """A path as notes spell it. It is relative to the root, or absolute."""
+    def to_relative_path(self, path: str) -> str:
+        """Convert an absolute or root-relative path to the normalized relative form in which the trash records
+        paths.
+        """
         try:
             return locate({"path": path}, [self.root]).path
         except InvalidParametersError as error:
@@ -103,84 +108,89 @@ class RootTrash:
             raise TrashError(f"{path!r} {problem}; {error.remedy}") from error
 
     def is_marked(self) -> bool:
-        """Whether a node or worker has ever used the folder as a root."""
-        with _explained(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
+        """Return True if a node or worker has ever used this folder as a root."""
+        with _as_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
             return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
 
     def location(self, entry: Entry) -> str:
-        """Where the thing is now."""
-        return thing_path(self.root.real, entry.name)
+        """Return the absolute path at which an entry is stored inside the trash."""
+        return trash_entry_path(self.root.real, entry.name)
 
     def location_within(self, folder: Entry, path: str) -> str:
-        """Where a path below a trashed folder is now."""
+        """Return the absolute path inside the trash of `path`, an original path below the trashed `folder`."""
         return f"{self.location(folder)}{path.removeprefix(folder.path)}"
 
     def entries(self) -> Iterator[Entry]:
-        """All entries, in no order."""
+        """Yield all entries of the trash, in no particular order."""
         if self._trash is None:
             return
-        with _explained(f"the trash of {self.root.real} cannot be read: "):
+        with _as_trash_error(f"the trash of {self.root.real} cannot be read: "):
             for name in self._trash.shards():
                 with contextlib.suppress(FileNotFoundError), self._trash.shard(name) as shard:
-                    yield from entries_of(shard)
+                    yield from read_shard_entries(shard)
 
     def check_restorable(self, entry: Entry) -> None:
-        """Raise what `restore` would raise for a damaged entry or an occupied path. Changes nothing."""
-        known, parents, name = self._place(entry)
-        with _explained(), self._folder(parents, known, None) as parent:
+        """Raise `TrashError`, as `restore` would, if the entry is damaged or its path is taken. Changes nothing."""
+        note, parents, name = self._resolve_destination(entry)
+        with _as_trash_error(), self._open_parent_folder(parents, note, None) as parent:
             if parent is not None and look(parent, name) is not None:
                 raise FileExistsError
 
     def restore(self, entry: Entry) -> None:
-        """Move a thing back to its path, and create the folders above it that are missing."""
+        """Move an entry back to its original path, and create any missing parent folders."""
         assert self._trash is not None, "an entry comes from a trash"
-        known, parents, name = self._place(entry)
-        with _explained(), self._trash.shard(entry.key) as shard, shard.locked():
-            if shard.look(entry.name) is None:
+        note, parents, name = self._resolve_destination(entry)
+        with _as_trash_error(), self._trash.shard(entry.key) as shard, shard.locked():
+            if shard.lstat(entry.name) is None:
                 raise TrashError("it has just been purged or restored")
-            if shard.is_spoiled(entry.key):
+            if shard.is_partly_purged(entry.key):
                 raise TrashError("it is partly purged")
-            with self._folder(parents, known, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
+            with self._open_parent_folder(parents, note, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
                 assert parent is not None, "missing folders were created"
                 if look(parent, name) is not None:
                     raise FileExistsError
-                # The mark comes first: a retry of the cleanup must never find the thing at its path without it.
+                # Mark the entry as restored before moving it, so that a retried cleanup never deletes it again.
                 with contextlib.suppress(FileNotFoundError):
                     rename_no_replace(shard.descriptor, entry.key.encode(), f"{entry.key}.{RESTORED}".encode())
                 move(shard.descriptor, entry.name.encode(), parent, name, by_link=True)
 
     def purge(self, entry: Entry) -> None:
-        """Delete a thing for good."""
+        """Delete an entry permanently."""
         assert self._trash is not None, "an entry comes from a trash"
-        with _explained(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
+        with _as_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
             was_purged = shard.purge(entry.name) or shard.purge(f"{entry.key}.{PURGING}")
-            if not was_purged and shard.look(f"{entry.key}.{RESTORED}") is not None:
+            if not was_purged and shard.lstat(f"{entry.key}.{RESTORED}") is not None:
                 raise TrashError("it has just been restored")
 
-    def _place(self, entry: Entry) -> tuple[Note, list[bytes], bytes]:
+    def _resolve_destination(self, entry: Entry) -> tuple[Note, list[bytes], bytes]:
+        """Validate an entry for a restore, and return its note, the names of its parent folders, and its own name."""
         if entry.note is None:
             raise TrashError("its note is damaged, so its path is unknown")
         if entry.is_purging:
             raise TrashError("it is partly purged")
-        *parents, name = (each.encode() for each in self.relative(entry.path).split("/"))
+        *parents, name = (each.encode() for each in self.to_relative_path(entry.path).split("/"))
         if len(parents) != len(entry.note.parents):
             raise TrashError("its note is damaged")
         refresh_path(Path(self.root.real, entry.path))
         return entry.note, parents, name
 
     @contextlib.contextmanager
-    def _folder(self, names: list[bytes], note: Note, unfinished: bytes | None) -> Iterator[int | None]:
-        """Open a folder. A missing one is created under the name `unfinished`; without that name it gives None."""
+    def _open_parent_folder(self, names: list[bytes], note: Note, temporary_name: bytes | None) -> Iterator[int | None]:
+        """Open the folder that `names` lead to from the root, and yield its descriptor.
+
+        Each missing folder is first created under the name `temporary_name`. If that is None, nothing is created, and a
+        missing folder yields None.
+        """
         device = device_of(os.fstat(self._descriptor))
         with contextlib.ExitStack() as opened:
             folder = self._descriptor
             for name, access in zip(names, note.parents, strict=True):
                 if look(folder, name) is None:
-                    if unfinished is None:
+                    if temporary_name is None:
                         yield None
                         return
-                    _create_folder(folder, name, unfinished, *access)
-                if (below := step(folder, name, device)) is None:
+                    _create_folder(folder, name, temporary_name, *access)
+                if (below := open_subfolder(folder, name, device)) is None:
                     raise TrashError(f"{name.decode()!r} on the way is not a folder; move it away, and repeat this")
                 folder = opened.enter_context(closing(below))
             yield folder
@@ -188,26 +198,29 @@ class RootTrash:
 
 @contextlib.contextmanager
 def root_trash(folder: str) -> Iterator[RootTrash]:
-    """Open the trash of a root. Raises `TrashError`."""
-    root = Root("", os.path.abspath(folder), os.path.realpath(folder))  # noqa: PTH100 - it must keep its links
+    """Open the trash of the root at the path `folder`. Raises `TrashError`."""
+    root = Root("", os.path.abspath(folder), os.path.realpath(folder))  # noqa: PTH100 - links must stay unresolved
     refresh_path(Path(root.real, TRASH))
     with contextlib.ExitStack() as opened:
-        with _explained(f"{folder}: "):
+        with _as_trash_error(f"{folder}: "):
             descriptor = opened.enter_context(closing(os.open(root.real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
             trash = None
             if (found := look(descriptor, TRASH.encode())) is not None:
-                owner = _owner(root.real, descriptor, found)
+                owner = _find_trusted_owner(root.real, descriptor, found)
                 trash = opened.enter_context(opened_trash(descriptor, owner=owner, lock_wait_s=LOCK_WAIT_S))
         yield RootTrash(root, descriptor, trash)
 
 
 def root_above(real: str) -> Path | None:
-    """The nearest folder above this one that has a trash."""
+    """Return the nearest ancestor of the path `real` that contains a trash, or None."""
     return next((each for each in Path(real).parents if os.path.lexists(each / TRASH)), None)
 
 
-def _owner(root: str, folder: int, trash: os.stat_result) -> int:
-    """The user whose trash is trusted. For root, that is the user who cleans here, as the root's locks show."""
+def _find_trusted_owner(root: str, folder: int, trash: os.stat_result) -> int:
+    """Return the user id that must own the trash for it to be trusted.
+
+    If this process runs as the superuser, that is the user who cleans in this root, as shown by the lock files' owner.
+    """
     user = os.geteuid()
     if trash.st_uid == user or not stat.S_ISDIR(trash.st_mode):
         return user
@@ -217,46 +230,54 @@ def _owner(root: str, folder: int, trash: os.stat_result) -> int:
         raise TrashError(f"the trash of {root} belongs to user {trash.st_uid}; run this as that user, or as root")
     with os.scandir(root) as entries:
         cleaners = {each.stat(follow_symlinks=False).st_uid for each in entries if LOCK_NAME.fullmatch(each.name)}
-    return trash.st_uid if cleaners == {trash.st_uid} else next(iter(cleaners - {trash.st_uid}), user)
+    if cleaners == {trash.st_uid}:
+        return trash.st_uid
+    other_cleaners = cleaners - {trash.st_uid}
+    return next(iter(other_cleaners), user)
 
 
-def entries_of(shard: Shard) -> Iterator[Entry]:
-    for found in filter(None, map(NAME.fullmatch, shard.names())):
+def read_shard_entries(shard: Shard) -> Iterator[Entry]:
+    """Yield an `Entry` for each trashed file and folder in a shard."""
+    for found in filter(None, map(NAME.fullmatch, shard.list_names())):
         if found["part"] in (None, RESTORED):
             continue
         name = found[0]
-        note = shard.note(found["key"])
-        if (status := shard.look(name)) is None:
+        note = shard.read_note(found["key"])
+        if (status := shard.lstat(name)) is None:
             continue
-        if note is not None and found["part"] != PURGING and name != thing_name(found["key"], note):
-            note = None
+        if note is not None and found["part"] != PURGING and name != trash_entry_name(found["key"], note):
+            note = None  # The note describes a different entry with the same key.
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
         if stat.S_ISDIR(status.st_mode):
-            yield Entry(name, note, trashed_ms, None, shard.is_spoiled(found["key"]), size_of(status))
+            yield Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), freed_size(status))
         else:
-            yield Entry(name, note, trashed_ms, status.st_size, gain=size_of(status))
+            yield Entry(name, note, trashed_ms, status.st_size, gain=freed_size(status))
 
 
-def _create_folder(above: int, name: bytes, unfinished: bytes, mode: int, user: int, group: int) -> None:
-    """The folder gets its name last, so that a crash leaves none with the wrong owner."""
+def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, user: int, group: int) -> None:
+    """Create a folder with the given mode and, as far as permitted, the given owner and group.
+
+    The folder is set up under `temporary_name` and renamed last, so that a crash never leaves it with the wrong owner.
+    """
     with contextlib.suppress(FileNotFoundError):
-        os.rmdir(unfinished, dir_fd=above)
-    os.mkdir(unfinished, stat.S_IRWXU, dir_fd=above)
-    with closing(open_directory(above, unfinished, to_list=True)) as folder:
+        os.rmdir(temporary_name, dir_fd=above)
+    os.mkdir(temporary_name, stat.S_IRWXU, dir_fd=above)
+    with closing(open_directory(above, temporary_name, to_list=True)) as folder:
         if os.listdir(folder):  # noqa: PTH208 - by descriptor
             raise TrashError(f"the new folder {name.decode()!r} was replaced by another one; repeat this")
         for owners in ((-1, group), (user, -1)):
-            with contextlib.suppress(PermissionError):  # only root may give a folder away
+            with contextlib.suppress(PermissionError):  # Only the superuser may change a folder's owner.
                 os.fchown(folder, *owners)
         os.fchmod(folder, stat.S_IMODE(mode) | stat.S_IRWXU)
     try:
-        rename_no_replace(above, unfinished, name)
+        rename_no_replace(above, temporary_name, name)
     except FileExistsError:
-        os.rmdir(unfinished, dir_fd=above)
+        os.rmdir(temporary_name, dir_fd=above)
 
 
 @contextlib.contextmanager
-def _explained(subject: str = "") -> Iterator[None]:
+def _as_trash_error(subject: str = "") -> Iterator[None]:
+    """Convert file system and lock errors in this block to a `TrashError` with advice. `subject` prefixes its text."""
     try:
         yield
     except FileExistsError as error:

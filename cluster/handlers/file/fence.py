@@ -1,27 +1,29 @@
-"""The lock of a root, and its table of fencing tokens.
+"""A root's lock file, and the table of fencing tokens that is stored in it.
 
-One attempt at a time, in any process, may compare and rename below a root. An attempt is refused if a later claim on
-the same target has overtaken it.
+Only one attempt at a time, across all processes, may compare and rename files below a root. An attempt is refused if a
+later claim on the same target has already been there.
 
 Tokens alone are not enough, because a leader can be paused for an hour between comparing a file and renaming it. It
-holds the lock then, so nobody can finish the cleanup and re-create the file under a new lease: the rename still hits
-the old file. A leader that is paused before it has the lock finds a higher token when it resumes, and stops. The lock
-is `flock`, so it ends with its process. Only an NFS server keeps it when the holder's whole machine dies.
+holds the lock during that pause, so nobody can finish the cleanup and re-create the file under a new lease, and the
+rename still affects the old file. A leader that is paused before it takes the lock finds a higher token when it
+resumes, and stops. The lock is an `flock`, so it is released when its process exits. The exception is NFS, whose server
+keeps the lock if the lock holder's whole machine dies.
 
-Tokens are stored by target, because claims on different targets end in any order. The table still has a fixed size.
-Each bucket stores the latest token of up to `ENTRIES_PER_BUCKET` targets, and a floor: the highest token that it has
-evicted. For a target without an entry, a token below the floor is refused. That is safe, and the refused attempt is
-retried under a new, higher token. A needless refusal takes more later claims at once in one bucket than the bucket has
-entries.
+Tokens are stored per target, because claims on different targets finish in any order. The table is nevertheless a
+fixed-size hash table. Each bucket stores the latest token of up to `ENTRIES_PER_BUCKET` targets, and a *floor*, which
+is the highest token that it has evicted. For a target without an entry, any token below the floor is refused. That is
+safe, and the refused attempt is retried with a new, higher token. An unnecessary refusal happens only if more later
+claims overtake an attempt in one bucket than the bucket has entries.
 
-The table is not synced to disk. It protects against paused processes, and none of those survives a power loss.
+The table is not synced to disk. It protects against paused processes, and no process survives a power loss.
 
-The file gets all its blocks when a node or worker starts, so that a full disk can be cleaned.
+The file is fully allocated when a node or worker starts, so that cleanups also work on a full disk.
 
-Each cluster has its own table: tokens of different clusters cannot be compared, and a new cluster begins with low ones.
-A cluster that is founded again has the same id, and so the same file. Its first attempt empties the table.
+Each cluster has a separate table, because tokens of different clusters cannot be compared, and a new cluster starts
+with low tokens. A cluster that is founded again has the same id, and thus the same file, so its first attempt empties
+the table.
 
-Must not know: how things are removed.
+Must not know: how files are removed.
 """
 
 import contextlib
@@ -47,33 +49,36 @@ from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChang
 BUCKETS = 8_192
 ENTRIES_PER_BUCKET = 5
 LOCAL_WAIT_S_MAX = 1.0
-"""How long an attempt waits for another of the same process: far longer than a few file system calls take."""
+"""How long an attempt waits for another thread of this process to release the lock.
+
+This is far longer than the few file system calls for which the lock is held.
+"""
 IDLE_S_MAX = 3.0
-"""After this, the file is closed. While it is open, its volume can be neither unmounted nor made read-only."""
+"""The idle time after which the lock file is closed. An open file prevents unmounting or a read-only remount."""
 
 LOCK_NAME = re.compile(rf"{re.escape(RESERVED_PREFIX)}fence-[0-9a-f]{{12}}")
 NOT_OURS = "if a node or worker wrote it, make it a plain file of this user; otherwise remove it"
 
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
 _FOUNDED = struct.Struct("<q")
-"""Follows `_MAGIC`: when the cluster was founded whose tokens the table holds. 0: not known."""
-_TABLE_AT = 4_096
+"""The header field after `_MAGIC`: the founding time of the cluster whose tokens are in the table, or 0 if unknown."""
+_TABLE_OFFSET = 4_096
 _BLOCK_BYTES = 4_096
 _BUCKET = struct.Struct("<Q" + "QQ8s" * ENTRIES_PER_BUCKET)
-_FILE_BYTES = _TABLE_AT + BUCKETS * _BUCKET.size
-_NOTHING = b"\0" * FINGERPRINT_BYTES
+_FILE_BYTES = _TABLE_OFFSET + BUCKETS * _BUCKET.size
+_NO_FINGERPRINT = b"\0" * FINGERPRINT_BYTES
 _ALL_BYTES = struct.Struct("h30x")
-"""A `struct flock` with only its kind set."""
+"""A `struct flock` with only the lock type set, so that it covers the whole file."""
 _FS_IOC_SETFLAGS = 0x40086602
 _FS_NOCOW_FL = 0x00800000
 
 
 class FenceBusyError(Exception):
-    """Somebody else holds the lock. Try again soon; if it stays so, a process was stopped while it held it."""
+    """Raised when a lock is unavailable. Retry soon. If the error persists, a stopped process is holding the lock."""
 
 
 class LockHeldError(FenceBusyError):
-    """The holder is another process."""
+    """Raised when another process holds the lock file at `path`."""
 
     def __init__(self, path: str) -> None:
         super().__init__(f"another process holds the lock {path}")
@@ -81,18 +86,22 @@ class LockHeldError(FenceBusyError):
 
 
 class FenceUnusableError(OSError):
-    """The fence's file cannot be opened, is not one of ours, or is damaged."""
+    """Raised when a root's lock file cannot be opened, is not trusted, or is damaged."""
 
 
 class OvertakenError(AttemptError):
-    """A later claim has been at this target, or may have been: the attempt must not touch it."""
+    """Raised when a claim with a higher token has, or may have, reached the target first. The attempt must stop."""
 
     def __init__(self, token: int, seen: int) -> None:
         super().__init__(f"claim {token} was overtaken: token {seen} has been seen", of_target=True)
 
 
 def try_lock(descriptor: int, device: int) -> bool:
-    """After False, close the file. NFS clients see no `flock` on the server's own disk, but a lock on all bytes."""
+    """Try to lock a file exclusively without waiting. If this returns False, the caller must close the file.
+
+    This takes both an `flock` and a byte-range lock, because NFS clients do not see an `flock` that is taken on the
+    server's local disk.
+    """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         _lock_bytes(descriptor, device, fcntl.F_WRLCK)
@@ -102,7 +111,10 @@ def try_lock(descriptor: int, device: int) -> bool:
 
 
 def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
-    """Lock or unlock all bytes of a local file. If the kernel cannot, `flock` has to do, and the node warns."""
+    """Set or release a byte-range (OFD) lock on the whole of a local file.
+
+    If the kernel lacks such locks, only the `flock` applies, and the node reports a warning about the root.
+    """
     if not share_kind(device):
         try:
             fcntl.fcntl(descriptor, F_OFD_SETLK, _ALL_BYTES.pack(kind))
@@ -111,8 +123,8 @@ def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
                 raise
 
 
-def require_free(path: str) -> None:
-    """Raise `RootChangedError` while a process holds this lock of a root, or of its trash. Blocks."""
+def require_unlocked(path: str) -> None:
+    """Raise `RootChangedError` if any process holds the lock file at `path`, in a root or in its trash. Blocks."""
     with contextlib.suppress(OSError), closing(open_plain(path, os.O_RDWR)) as file:
         if not try_lock(file, os.fstat(file).st_dev):
             problem = (
@@ -123,31 +135,35 @@ def require_free(path: str) -> None:
 
 
 class FenceTable:
-    """The tokens of a root, to be used while its lock is held.
+    """The fencing tokens of a root's targets. Use it only while holding the root's lock.
 
-    An admitted token is written by the next `note`, `store` or `admit`, and at the latest before the lock is released.
-    Nobody can read it sooner, and so token and fingerprint take one write.
+    `admit` only buffers a token. The token is written by the next `note`, `store` or `admit`, and at the latest before
+    the lock is released. Nobody else can read it before then, and the delay lets a token and a fingerprint share one
+    write.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._target: str | None = None
-        """What was admitted last."""
+        """The target of the latest `admit` call."""
         self._offset = 0
         self._bucket: list[Any] = []
-        """The target's bucket: the floor, then key, token and fingerprint of each entry. An unused entry is zero."""
+        """The current target's bucket as a flat list: the floor, then each entry's key, token and fingerprint.
+
+        The floor is the highest token that was evicted from the bucket. An unused entry is all zeros.
+        """
         self._entry = 0
-        """The index of the target's key in the bucket."""
+        """The index of the current target's key in `_bucket`."""
         self._changed = False
 
     def admit(self, target: str, token: int) -> bytes | None:
-        """Record `token` for `target`, and return the fingerprint that an earlier attempt noted, if any.
+        """Record `token` for `target`, and return the file fingerprint that an earlier attempt recorded, if any.
 
-        Raises `OvertakenError` if a higher token was, or may have been, recorded for it.
+        Raises `OvertakenError` if a higher token was, or may have been, recorded for the target.
         """
         self.store()
         key = int.from_bytes(hashlib.blake2b(target.encode(), digest_size=8).digest(), "little") or 1
-        offset = _TABLE_AT + (key % BUCKETS) * _BUCKET.size
+        offset = _TABLE_OFFSET + (key % BUCKETS) * _BUCKET.size
         bucket = [*_BUCKET.unpack(os.pread(self._descriptor, _BUCKET.size, offset).ljust(_BUCKET.size, b"\0"))]
         keys = bucket[1::3]
         tokens = bucket[2::3]
@@ -155,10 +171,10 @@ class FenceTable:
             entry = 1 + 3 * keys.index(key)
             seen, noted = bucket[entry + 1 : entry + 3]
         else:
-            lowest = min(tokens)  # an unused entry, or else the one to evict
+            lowest = min(tokens)  # Take an unused entry (token 0), or else evict the lowest token.
             entry = 1 + 3 * tokens.index(lowest)
             seen = bucket[0]
-            noted = _NOTHING
+            noted = _NO_FINGERPRINT
             bucket[0] = max(seen, lowest)
         if token < seen:
             raise OvertakenError(token, seen)
@@ -168,17 +184,17 @@ class FenceTable:
         self._offset = offset
         self._bucket = bucket
         self._entry = entry
-        return None if noted == _NOTHING else noted
+        return None if noted == _NO_FINGERPRINT else noted
 
     def note(self, target: str, fingerprint: bytes) -> None:
-        """Remember what is about to be renamed, for the attempt that finds it renamed."""
+        """Record the fingerprint of the file about to be renamed, so that a later attempt can recognize the file."""
         assert self._target == target, "a target is noted after it was admitted, under the same lock"
         self._bucket[self._entry + 2] = fingerprint
         self._changed = True
         self.store()
 
     def store(self) -> None:
-        """Write the admitted token now. An attempt does so, or calls `note`, before its first effect."""
+        """Write the buffered token to the file. An attempt must call this or `note` before it changes anything."""
         if self._changed:
             self._changed = False
             if os.pwrite(self._descriptor, _BUCKET.pack(*self._bucket), self._offset) != _BUCKET.size:
@@ -186,13 +202,18 @@ class FenceTable:
 
 
 class Fence:
-    """One root's lock and table, for one cluster. Used from any thread; made without touching the disk.
+    """The lock and the fencing token table of one root, for one cluster. Thread-safe, and created without disk access.
 
-    `with` holds the lock, for a few file system calls. It raises `FenceBusyError`, `FenceUnusableError`, `OSError`.
+    A `with` block holds the lock, and should last for only a few file system calls. Entering it raises
+    `FenceBusyError`, `FenceUnusableError` or `OSError`.
     """
 
     def __init__(self, root: str, cluster_id: str, owners: Collection[int] = (), founded_ms: int = 0) -> None:
-        """`root` has no links. `owners` is as for `open_plain`, and `founded_ms` as in `CleanupCall`."""
+        """Create the fence for the root at the real path `root`, which must contain no symbolic links.
+
+        `owners` are the user ids that may own the lock file (empty means any). `founded_ms` is when the cluster was
+        founded.
+        """
         self._root = root
         self._owners = owners
         self._founded_ms = founded_ms
@@ -201,9 +222,11 @@ class Fence:
         self._mutex = threading.Lock()
         self._descriptor = -1
         self._file = (0, 0)
-        """(device, inode) of what the descriptor was opened on."""
+        """The device and inode of the open lock file."""
         self._checked = False
-        """Whether the format has been checked since the file was opened. Nobody rewrites a valid header."""
+        """True if the header has been checked since the file was opened. Once is enough, as a valid header never
+        changes.
+        """
         self._closed = False
         self._used_s = 0.0
         self._table = FenceTable(-1)
@@ -216,7 +239,8 @@ class Fence:
         except BaseException:
             self._mutex.release()
             raise
-        self._table, self._used_s = FenceTable(self._descriptor), time.monotonic()
+        self._table = FenceTable(self._descriptor)
+        self._used_s = time.monotonic()
         return self._table
 
     def __exit__(self, *_: object) -> None:
@@ -230,40 +254,47 @@ class Fence:
             self._mutex.release()
 
     def prepare(self) -> None:
-        """Create the file, or fill the holes that a copy has left in it, and close. Raises as `with` does."""
+        """Create the lock file, allocate all its blocks (a copied file may be sparse), and close this fence.
+
+        Raises `FenceBusyError`, `FenceUnusableError` or `OSError`.
+        """
         with contextlib.closing(self), self:
             os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
 
     def close_if_idle(self) -> None:
-        """The next `with` opens the file again."""
+        """Close the lock file if it has been unused for `IDLE_S_MAX`. The next `with` block reopens it."""
         if time.monotonic() - self._used_s > IDLE_S_MAX and self._mutex.acquire(blocking=False):
             try:
-                self._drop()
+                self._close_file()
             finally:
                 self._mutex.release()
 
     def close(self) -> None:
-        """Wait until no thread of this process holds the lock, and close. `with` raises from then on."""
+        """Wait until no thread holds the lock, then close the file. Any later `with` block raises `FenceBusyError`."""
         with self._mutex:
             self._closed = True
-            self._drop()
+            self._close_file()
 
     def _lock(self) -> None:
         if self._closed:
             raise FenceBusyError("the handler has been stopped")
         try:
             while not self._lock_current_file():
-                self._drop()
+                self._close_file()
             if not self._checked:
                 self._check_format()
                 self._forget_earlier_cluster()
                 self._checked = True
         except BaseException:
-            self._drop()  # releases the lock, for which another node may be waiting
+            self._close_file()  # Closing the file releases the lock, for which another node may be waiting.
             raise
 
     def _lock_current_file(self) -> bool:
-        """If the file was removed under a running node, two processes could hold one lock each."""
+        """Lock the open file, and return True if it is still the file at the lock's path.
+
+        If the lock file was removed or replaced under a running node, two processes could otherwise each lock a
+        different file.
+        """
         if self._descriptor < 0:
             self._open()
         if not try_lock(self._descriptor, self._file[0]):
@@ -271,10 +302,10 @@ class Fence:
         if share_kind(self._file[0]):
             refresh_name(self._path)
         try:
-            named = os.lstat(self._path)
+            at_path = os.lstat(self._path)
         except FileNotFoundError:
             return False
-        return self._file == (named.st_dev, named.st_ino)
+        return self._file == (at_path.st_dev, at_path.st_ino)
 
     def _open(self) -> None:
         try:
@@ -289,36 +320,40 @@ class Fence:
         self._checked = False
 
     def _check_format(self) -> None:
+        """Validate the lock file's header, or initialize the file if its header is empty."""
         found = os.pread(self._descriptor, len(_MAGIC), 0)
         if found == _MAGIC:
             return
         if found.strip(b"\0"):
             message = f"{self._path} was not written by this version; stop all nodes, look at it, and move it away"
             raise FenceUnusableError(errno.EINVAL, message)
-        # The file is new, or a power loss emptied it. No paused process needs the table then.
+        # The file is new, or a power loss zeroed it. In both cases no paused process relies on the old table.
         os.ftruncate(self._descriptor, 0)
         if os.major(self._file[0]) == 0:
-            with contextlib.suppress(OSError):  # as `chattr +C`: otherwise btrfs needs new blocks for every write
+            # Disable copy-on-write, like `chattr +C`. Otherwise btrfs needs free blocks for every write.
+            with contextlib.suppress(OSError):
                 fcntl.ioctl(self._descriptor, _FS_IOC_SETFLAGS, struct.pack("l", _FS_NOCOW_FL))
         os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
         os.pwrite(self._descriptor, _MAGIC, 0)
 
     def _forget_earlier_cluster(self) -> None:
-        """Empty the table if its tokens are from before this cluster's founding. They would overtake every claim."""
-        (stored_ms,) = _FOUNDED.unpack(
-            os.pread(self._descriptor, _FOUNDED.size, len(_MAGIC)).ljust(_FOUNDED.size, b"\0")
-        )
+        """Empty the table if it was written by an earlier cluster with the same id.
+
+        That cluster's higher tokens would otherwise cause every new claim to be refused.
+        """
+        stored = os.pread(self._descriptor, _FOUNDED.size, len(_MAGIC))
+        (stored_ms,) = _FOUNDED.unpack(stored.ljust(_FOUNDED.size, b"\0"))
         if stored_ms >= self._founded_ms:
             return
-        # Unused parts are not written, because a full disk may have no blocks for them.
-        for offset in range(_TABLE_AT, _FILE_BYTES, _BLOCK_BYTES):
+        # Skip blocks that are already zero. They may be unallocated, and writing them would fail on a full disk.
+        for offset in range(_TABLE_OFFSET, _FILE_BYTES, _BLOCK_BYTES):
             block = os.pread(self._descriptor, _BLOCK_BYTES, offset)
             if block.strip(b"\0"):
                 os.pwrite(self._descriptor, bytes(len(block)), offset)
         os.pwrite(self._descriptor, _FOUNDED.pack(self._founded_ms), len(_MAGIC))
 
-    def _drop(self) -> None:
+    def _close_file(self) -> None:
         if self._descriptor >= 0:
             descriptor = self._descriptor
             self._descriptor = -1
-            os.close(descriptor)  # on NFS it may raise, and has closed the file all the same
+            os.close(descriptor)  # On NFS, `close` may raise even though it has closed the file.

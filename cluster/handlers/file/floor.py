@@ -1,15 +1,16 @@
-"""A root's floor of free space: how it is written, and when a disk that is below it calls for a purge.
+"""Parses a root's *floor*, its minimum free space, and decides when a disk below the floor needs an early purge.
 
-Bytes and inodes are judged apart, by the same rules:
+Bytes and inodes are checked separately, by the same rules:
 
-- For the first `DIP_MS` below the floor, the cause may pass. The trash then only keeps half of the floor free, and only
-  if it is large enough to reach the whole floor.
-- After that it is purged up to the floor. It stays if that would gain little, unless half of the floor is used up.
+- During the first `DIP_MS` below the floor, the shortage may be temporary. The trash is then purged only to keep half
+  of the floor free, and only if the trash is large enough to reach the whole floor.
+- After that, the trash is purged until the floor is reached. It is left alone if purging would gain little, unless
+  less than half of the floor is free.
 
-Some file systems, such as btrfs and ZFS, show freed space only many seconds later. So what was purged counts as free
-until it shows. Otherwise one short lack would cost the whole trash.
+Some file systems, such as btrfs and ZFS, report freed space only many seconds later. So purged space counts as free
+until the file system reports it. Otherwise one brief shortage would purge the whole trash.
 
-Must not know: what is purged.
+Must not know: which entries are purged.
 """
 
 import os
@@ -21,32 +22,41 @@ from garbagetruck.cluster.handlers.file.sizes import BLOCK_BYTES
 from garbagetruck.cluster.handlers.interface import Space
 
 FREE_INODES_MIN = 0.05
-"""With any floor, this share of the inodes is kept free, too."""
+"""The fraction of the inodes that is also kept free whenever a minimum of free space is configured."""
 FALLBACK_SHARE = 0.05
-"""Stands in for a floor that is larger than the disk. That may be a slip of the unit, or a disk that has shrunk."""
+"""The fraction of the disk to keep free if the configured minimum is larger than the whole disk.
+
+That can happen through a wrong unit, or because the disk has shrunk.
+"""
 DIP_MS = 5_000
+"""How long free space must stay below the configured minimum before the shortage counts as lasting."""
 GAIN_SHARE_MIN = 0.1
-"""A trash that holds less of what is missing gains little."""
+"""The fraction of the missing space that the trash must hold for a non-urgent purge to be worthwhile."""
 LAG_S_MAX = 40.0
-"""btrfs commits every 30 seconds."""
+"""How long to wait for a file system to report purged space as free. btrfs commits every 30 seconds."""
 _FLOOR = re.compile(r"(?P<number>[0-9]{1,15}(?:\.[0-9]+)?) ?(?:%|(?P<prefix>[KMGT])(?P<binary>I?)B?)")
 
 
 @dataclass(frozen=True, slots=True)
 class Floor:
-    """A size, or a share of the disk."""
+    """The minimum free space to keep on a disk, either in bytes or as a fraction of the disk."""
 
     size_bytes: int = 0
     share: float = 0.0
 
 
 def parse_floor(written: str) -> Floor | None:
-    """None if it is empty or zero. Raises `ValueError`, with a remedy."""
+    """Parse a minimum of free space, such as `20GiB` or `5%`. Returns None if it is empty or zero.
+
+    Raises `ValueError`, whose message is the remedy.
+    """
     found = _FLOOR.fullmatch(written.upper())
     if written in ("", "0") or (found and not float(found["number"])):
         return None
     if found and found["prefix"]:
-        unit = (1_024 if found["binary"] else 1_000) ** (1 + "KMGT".index(found["prefix"]))
+        base = 1_024 if found["binary"] else 1_000
+        exponent = 1 + "KMGT".index(found["prefix"])
+        unit = base**exponent
         return Floor(size_bytes=int(float(found["number"]) * unit))
     if found and float(found["number"]) < 100:  # noqa: PLR2004 - per cent
         return Floor(share=float(found["number"]) / 100)
@@ -54,28 +64,35 @@ def parse_floor(written: str) -> Floor | None:
 
 
 def is_below_floor(space: Space) -> bool:
+    """Return True if a minimum of free space is configured, and the store has too few free bytes or inodes."""
     lacks_inodes = space.free_inodes < FREE_INODES_MIN * space.total_inodes
     return space.floor_bytes > 0 and (space.free_bytes < space.floor_bytes or lacks_inodes)
 
 
 class Room:
-    """How full one disk is, at the latest `look`. Where the disk does not tell, free and total are 0."""
+    """Tracks the free bytes and inodes of one disk against the configured minimum.
+
+    The figures are those of the latest `update`. Free and total are both 0 if the file system does not report them.
+    """
 
     def __init__(self, floor: Floor | None) -> None:
         self.free_bytes = self.total_bytes = self.free_inodes = self.total_inodes = self.floor_bytes = 0
         self.problem = ""
-        """Why the floor does not apply as it is written."""
+        """Why the configured minimum of free space cannot be applied as written, or "" if it can."""
         self._floor = floor
         self._largest_bytes = 0
         self._bytes = _Gauge()
         self._inodes = _Gauge()
 
-    def look(self, disk: os.statvfs_result, now_ms: int) -> None:
-        self.free_bytes, self.total_bytes = _plausible(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
-        self.free_inodes, self.total_inodes = _plausible(disk.f_favail, disk.f_files)
+    def update(self, disk: os.statvfs_result, now_ms: int) -> None:
+        """Update the figures from a new `statvfs` result."""
+        self.free_bytes, self.total_bytes = _zero_if_implausible(
+            disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        )
+        self.free_inodes, self.total_inodes = _zero_if_implausible(disk.f_favail, disk.f_files)
         if self._floor is None:
             return
-        # A ZFS dataset shrinks as its pool fills. A floor that once fitted still holds then.
+        # A ZFS dataset shrinks as its pool fills, so validate the minimum against the largest size seen so far.
         self._largest_bytes = max(self._largest_bytes, self.total_bytes)
         self.floor_bytes = self._floor.size_bytes or int(self._floor.share * self.total_bytes)
         self.problem = ""
@@ -85,52 +102,66 @@ class Room:
         elif self.floor_bytes > self._largest_bytes:
             self.floor_bytes = int(FALLBACK_SHARE * self.total_bytes)
             self.problem = f"the floor of free space is larger than the disk, so {FALLBACK_SHARE:.0%} applies; lower it"
-        self._bytes.read(self.free_bytes, self.floor_bytes, now_ms)
-        self._inodes.read(self.free_inodes, FREE_INODES_MIN * self.total_inodes, now_ms)
+        self._bytes.update(self.free_bytes, self.floor_bytes, now_ms)
+        self._inodes.update(self.free_inodes, FREE_INODES_MIN * self.total_inodes, now_ms)
 
-    def is_below(self) -> bool:
+    def is_below_minimum(self) -> bool:
         return self._bytes.missing > 0 or self._inodes.missing > 0
 
     def needs_purge(self, trash_bytes: int, trash_inodes: int) -> bool:
-        """Both say what a purge of the whole trash would free."""
+        """Return True if the trash should be purged early. The arguments are what purging all of it would free."""
         return self._bytes.needs_purge(trash_bytes) or self._inodes.needs_purge(trash_inodes)
 
-    def expect(self, removed: os.stat_result) -> None:
+    def expect_freed_space(self, removed: os.stat_result) -> None:
+        """Count a purged file's space as free until the file system reports it."""
         if removed.st_nlink == 1:
-            self._bytes.expect((removed.st_blocks + 1) * BLOCK_BYTES)  # even an empty file takes some
-            self._inodes.expect(1)
+            self._bytes.expect_freed_space(
+                (removed.st_blocks + 1) * BLOCK_BYTES
+            )  # Even an empty file occupies some space.
+            self._inodes.expect_freed_space(1)
 
 
-def _plausible(free: int, total: int) -> tuple[int, int]:
-    """CephFS reports -1 free inodes, and some file systems a total of 0 or -1."""
+def _zero_if_implausible(free: int, total: int) -> tuple[int, int]:
+    """Return `(free, total)`, or `(0, 0)` if the values are implausible.
+
+    CephFS reports -1 free inodes, and some file systems report a total of 0 or -1.
+    """
     return (free, total) if 0 <= free <= total < 1 << 63 else (0, 0)
 
 
 @dataclass(slots=True)
 class _Gauge:
+    """Tracks one resource of a disk, either bytes or inodes, against its minimum."""
+
     floor: float = 0
     missing: float = 0
     below_since_ms: int | None = None
     has_lasted: bool = False
     free: int = 0
-    """As the disk shows it."""
+    """The free amount, as the file system last reported it."""
     awaited: int = 0
+    """The amount that was purged, but that the file system does not report as free yet."""
     free_min: int = 0
     until_s: float = 0.0
-    """The wait ends then, or below `free_min`: a snapshot or an open file may keep the space, and the disk fills."""
+    """When to stop counting `awaited` as free. That also ends early if the free amount drops below `free_min`.
 
-    def expect(self, amount: int) -> None:
+    A snapshot or an open file may keep the purged space allocated while the disk fills up.
+    """
+
+    def expect_freed_space(self, amount: int) -> None:
         if not self.awaited:
-            self.free_min, self.until_s = self.free // 2, time.monotonic() + LAG_S_MAX
+            self.free_min = self.free // 2
+            self.until_s = time.monotonic() + LAG_S_MAX
         self.awaited += amount
 
-    def read(self, free: int, floor: float, now_ms: int) -> None:
-        shown = max(0, free - self.free)
+    def update(self, free: int, floor: float, now_ms: int) -> None:
+        newly_free = max(0, free - self.free)
         self.free = free
-        has_come = 2 * shown >= self.awaited  # writers may have taken the rest at once
-        is_over = has_come or free < self.free_min or time.monotonic() >= self.until_s
-        self.awaited = 0 if is_over else self.awaited - shown
-        self.floor, self.missing = floor, floor - free - self.awaited
+        is_reported = 2 * newly_free >= self.awaited  # Half is enough, since writers may already have used the rest.
+        is_wait_over = is_reported or free < self.free_min or time.monotonic() >= self.until_s
+        self.awaited = 0 if is_wait_over else self.awaited - newly_free
+        self.floor = floor
+        self.missing = floor - free - self.awaited
         if free >= floor:
             self.below_since_ms = None
         elif self.below_since_ms is None:

@@ -1,14 +1,15 @@
-"""The `file` handler: reads its options, follows its roots when they change, and runs attempts in threads.
+"""The `file` handler: parses its options, tracks changes to its roots, and runs attempts in threads.
 
 Invariants:
 
 - An attempt touches only the committed target, and only while the configured path of its root leads there.
-- Once `identify_stores` has returned, an attempt acts only in a root with the id that it named. Workers never call it.
-- The roots of all handlers of a process are equal or disjoint. A nested root would give a file two locks.
-- A busy lock is awaited on the event loop, never in a thread.
-- A root whose file system hangs occupies a few threads. It delays neither other roots nor the node's shutdown.
+- Once `identify_stores` has returned, an attempt acts only in a root that has the returned id. Workers never call
+  `identify_stores`.
+- The roots of all handlers in a process are either equal or disjoint. A nested root would give a file two locks.
+- Waiting for a busy lock happens on the event loop, never in a thread.
+- A root whose file system hangs occupies only a few threads. It delays neither other roots nor the node's shutdown.
 
-Must not know: how a thing is removed (removal.py).
+Must not know: how a file is removed (see removal.py).
 """
 
 import asyncio
@@ -39,14 +40,14 @@ from garbagetruck.cluster.handlers.blocking import (
     RunBlocking,
 )
 from garbagetruck.cluster.handlers.file.batch import Batch
-from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_free
+from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_unlocked
 from garbagetruck.cluster.handlers.file.floor import Floor, parse_floor
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
-from garbagetruck.cluster.handlers.file.permissions import with_advice
+from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import CLOCK_EVERY_S, PAUSE_S_MIN, Purger
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
-from garbagetruck.cluster.handlers.file.removal import Removal, is_of_target, observe
+from garbagetruck.cluster.handlers.file.removal import Removal, is_target_specific, observe
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine, problem_with
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.uses import (
@@ -55,7 +56,7 @@ from garbagetruck.cluster.handlers.file.uses import (
     require_no_late_writer,
     require_unused,
 )
-from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity, is_of_file
+from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity, is_file_identity
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -78,19 +79,25 @@ TRASH_MS_MAX = 3_650 * 86_400_000
 LOCK_RETRY_S_MIN = 0.01
 LOCK_RETRY_S_MAX = 0.25
 LOCK_WAIT_S_MAX = 5.0
-"""A lock that stays taken for so long disables the handler until it is free. Its holder needs milliseconds."""
+"""How long a root's lock may stay busy before the handler is disabled until the lock is free.
+
+The lock is normally held for only milliseconds.
+"""
 WALK_WAIT_S_MAX = 3.0
-"""A search for writers that has queued for longer is postponed, because a timeout would count as a failure."""
+"""The longest time that a scan of a folder for recent writes may wait in its queue.
+
+After that the cleanup is postponed, because letting the observation time out would count as a failure.
+"""
 WALKS_BUSY = "other large folders are being checked for writers first"
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
 REFRESH_EVERY_S = 0.1
-"""How often every node resolves its roots again. That happens in the background: deriving a target may do no I/O."""
+"""How often every node resolves its roots again. This runs in the background, as `canonical_target` may do no I/O."""
 REFRESHES_PER_S_MAX = 40
-"""For all roots of a handler together. With many roots, each is looked up less often."""
-_PASSING = (FenceBusyError, RootChangedError)
-"""After these, a removal tries again within its attempt."""
+"""The limit on root checks per second, for all roots of a handler together. Many roots are each checked less often."""
+_TRANSIENT_ERRORS = (FenceBusyError, RootChangedError)
+"""The transient errors after which a removal is retried within the same attempt."""
 
 _log = structlog.get_logger(__name__)
 
@@ -99,31 +106,37 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     """The options of a `file` handler."""
 
     roots: list[str] | dict[str, str]
-    """Absolute folders, by name or as a list.
+    """The absolute paths of the folders in which the handler may delete, as a list or by name.
 
-    In a list, the last segment is the name. A relative path without a root's name starts at the first root.
+    In a list, each root is named after its last segment. A relative path without a root's name starts at the first
+    root.
     """
     directories: bool = False
-    """Whether a target may be a directory, which is removed with all that is in it."""
+    """Whether a target may be a directory, which is then removed with all its contents."""
     remove_empty_folders: bool = False
-    """Whether the folders that a cleanup leaves empty are removed, too, up to the root."""
+    """Whether to also remove the parent folders that a cleanup leaves empty, up to the root."""
     trash: str = ""
-    """How long removed things stay in their root's trash, as in `7d`. Empty or zero: they are deleted at once."""
+    """How long removed files stay in their root's trash, such as `7d`.
+
+    If empty or zero, they are deleted immediately.
+    """
     default_root: bool = False
-    """Whether `temp_dir`, `temp_file` and `garbagetruck run` work in the first root if they are given no folder."""
+    """Whether `temp_dir`, `temp_file` and `garbagetruck run` use the first root when no folder is specified."""
     free_space_min: str = ""
-    """With less free space on a root's disk, as in `20GiB` or `5%`, its trash gives way, oldest entry first."""
+    """The minimum free space on a root's disk, such as `20GiB` or `5%`. Below it, the oldest trash is purged early."""
 
 
 class RootTable:
-    """The roots of all handlers of this process. Refuses nested and duplicate ones."""
+    """A registry of the roots of all `file` handlers in this process, which rejects nested and duplicate roots."""
 
     def __init__(self) -> None:
         self._paths: dict[str, tuple[str, ...]] = {}
         self._identities: dict[str, Mapping[str, RootIdentity]] = {}
 
     def enter(self, handler: str, paths: Sequence[str]) -> None:
-        """Replace the paths of a handler's roots. Raises `HandlerSettingsError`."""
+        """Register a handler's root paths, replacing its previous ones. Raises `HandlerSettingsError` if roots are
+        nested.
+        """
         present = [(owner, path) for owner, owned in self._paths.items() if owner != handler for path in owned]
         present += [(handler, path) for path in paths]
         for owner, path in present:
@@ -138,18 +151,21 @@ class RootTable:
         self._paths[handler] = tuple(paths)
 
     def identify(self, handler: str, identities: Mapping[str, RootIdentity]) -> None:
-        """Record the roots' identities, to detect a folder that is mounted twice. Raises `HandlerSettingsError`."""
+        """Register the device and inode of a handler's roots. Raises `HandlerSettingsError` if a folder is mounted
+        twice.
+        """
         entered = {**self._identities, handler: identities}
         paths: dict[RootIdentity, str] = {}
-        for path, identity in (pair for owned in entered.values() for pair in owned.items()):
-            if paths.setdefault(identity, path) != path:
-                problem = f"{path} and {paths[identity]} are the same folder, mounted twice"
-                raise HandlerSettingsError(handler, "roots", problem, "name one of the two everywhere")
+        for owned in entered.values():
+            for path, identity in owned.items():
+                if paths.setdefault(identity, path) != path:
+                    problem = f"{path} and {paths[identity]} are the same folder, mounted twice"
+                    raise HandlerSettingsError(handler, "roots", problem, "name one of the two everywhere")
         self._identities = entered
 
 
 class FileHandler(BatchHandler):
-    """Removes files, and directories where allowed, below the operator's roots."""
+    """A handler that deletes files, and directories if allowed, below the configured roots."""
 
     scheme: ClassVar[str] = SCHEME
 
@@ -176,23 +192,27 @@ class FileHandler(BatchHandler):
         self._examine = partial(examine, markers=markers, with_trash=trash_ms > 0)
         self._run_blocking = run_blocking
         self._roots = tuple(roots)
-        self._stores = _stores_of(roots)
+        self._stores = _describe_stores(roots)
         self._ids: Mapping[str, str] | None = None
-        """What `identify_stores` returned last."""
+        """The root ids that `identify_stores` last returned, by root name. None until its first return."""
         self._states = {root.name: RootState(root, problem="the handler has not started") for root in roots}
         self._refreshing = {root.name: asyncio.Lock() for root in roots}
         self._run_start = OneAtATime(run_blocking)
-        self._run_look = {root.name: OneAtATime(run_blocking) for root in roots}
+        self._run_root_check = {root.name: OneAtATime(run_blocking) for root in roots}
         self._watchers: list[asyncio.Task[None]] = []
         self._fences: dict[tuple[str, str, int], Fence] = {}
-        """By the root's name, the cluster's id, and the time of its founding."""
+        """The `Fence` (lock and token table) for each root name, cluster id and cluster founding time."""
         self._held_locks: dict[str, str] = {}
-        """By the root's name: a lock for which an attempt has waited in vain."""
+        """The path of a lock file that an attempt gave up waiting for, by root name."""
         self._observations: dict[str, GatheredCalls[Batch]] = {}
         self._removals: dict[str, GatheredCalls[Batch]] = {}
         self._emptyings: dict[str, GatheredCalls[Batch]] = {}
         self._walks: dict[str, GatheredCalls[Batch]] = {}
-        """Queues to threads, by root. Emptying a directory takes a whole turn, so it shares its hop with nothing."""
+        """The queue for slow scans of folders for recent writes, by root name.
+
+        The three queues above are for quick observations, quick removals, and emptying directories. Scanning and
+        emptying can take long, so each such call gets a thread to itself.
+        """
 
     @override
     def check(self) -> Sequence[str]:
@@ -227,33 +247,38 @@ class FileHandler(BatchHandler):
 
     @override
     def list_space(self) -> Sequence[Space]:
-        usable = ((name, state, self._purgers[name].space) for name, state in self._states.items() if state.identity)
-        return [replace(space, store=name, warning=state.warning) for name, state, space in usable if space.total_bytes]
+        spaces = []
+        for name, state in self._states.items():
+            space = self._purgers[name].space
+            if state.identity and space.total_bytes:
+                spaces.append(replace(space, store=name, warning=state.warning))
+        return spaces
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
         for name in self._states:
-            await self._refresh(name, closely=True)
+            await self._refresh_root(name, closely=True)
             if name in self._held_locks:
-                await self._run_look[name](partial(require_free, self._held_locks[name]))
+                await self._run_root_check[name](partial(require_unlocked, self._held_locks[name]))
                 self._held_locks.pop(name, None)
-        self._ids = {name: found for name in self._states if (found := self._usable(name).id)}
+        self._ids = {name: found for name in self._states if (found := self._require_usable_root(name).id)}
         return self._ids
 
     @override
     async def start(self) -> None:
-        self._set_roots(await self._run_start(self._resolve_all))  # targets are derived even if the rest fails
+        # Set the resolved paths first, so that `canonical_target` uses them even if the checks below fail.
+        self._set_roots(await self._run_start(self._resolve_all))
         for state in await self._run_start(self._examine_all):
-            self._adopt(state)
-        self._watchers += [
-            asyncio.create_task(run(name)) for name in self._states for run in (self._watch, self._purge)
-        ]
+            self._set_root_state(state)
+        for name in self._states:
+            self._watchers.append(asyncio.create_task(self._watch_root(name)))
+            self._watchers.append(asyncio.create_task(self._run_purge_loop(name)))
 
     @override
     async def probe(self) -> None:
         for name in self._states:
-            await self._refresh(name)
-            self._usable(name)
+            await self._refresh_root(name)
+            self._require_usable_root(name)
 
     @override
     async def stop(self) -> None:
@@ -262,17 +287,17 @@ class FileHandler(BatchHandler):
         for watcher in watchers:
             watcher.cancel()
         await asyncio.gather(*watchers, return_exceptions=True)
-        await self._close([*self._fences.values()])
+        await self._close_fences([*self._fences.values()])
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        return await self._at_current_place(parameters, partial(self._observe, parameters))
+        return await self._run_with_root_refresh(parameters, partial(self._observe, parameters))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         try:
-            return await self._at_current_place(call.parameters, partial(self._clean, call))
-        except InvalidParametersError as error:  # an absolute path into the former folder
+            return await self._run_with_root_refresh(call.parameters, partial(self._clean, call))
+        except InvalidParametersError as error:  # The cleanup has an absolute path into the root's former folder.
             problem = f"the root is another folder now, and {call.target} cannot be cleaned: {error}"
             return CleanupResult.failed(problem, retryable=False, of_target=True)
         except RootChangedError as error:
@@ -280,13 +305,17 @@ class FileHandler(BatchHandler):
 
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        """Whatever does not end with one look is left to `observe`."""
+        """Observe a batch of targets in shared threads. Targets that need more than a quick check fall back to
+        `observe`.
+        """
         async with separate_calls(answer) as start:
             with Inbox() as inbox:
                 for position, each in enumerate(parameters):
                     try:
                         place = locate(each, self._roots)
-                        self._observations_of(place.root, each).add(self._looking_at(each, place), inbox, position)
+                        self._choose_observation_queue(place.root, each).add(
+                            self._make_observation_call(each, place), inbox, position
+                        )
                     except (InvalidParametersError, RootChangedError):
                         start(position, partial(self.observe, each))
                 while inbox.expected:
@@ -298,51 +327,57 @@ class FileHandler(BatchHandler):
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-        """Whatever does not end with one short turn goes on in a task of its own."""
+        """Remove a batch of targets in shared threads. A removal that is slow or must be retried moves to a separate
+        task.
+        """
         states = self._states.copy()
         removals = dict[int, Removal]()
         async with separate_calls(answer) as start:
             with Inbox() as inbox:
                 for position, call in enumerate(calls):
-                    if (removal := self._short_removal(call)) is None:
+                    if (removal := self._create_quick_removal(call)) is None:
                         start(position, partial(self.clean, call))
                     else:
                         removals[position] = removal
-                        self._removals_of(removal).add(removal.remove, inbox, position)
+                        self._choose_removal_queue(removal).add(removal.remove, inbox, position)
                 while inbox.expected:
                     for position, result, error in await inbox.take():
-                        if result.verdict is Verdict.GOES_ON if error is None else isinstance(error, _PASSING):
+                        if error is None:
+                            is_unfinished = result.verdict is Verdict.GOES_ON
+                        else:
+                            is_unfinished = isinstance(error, _TRANSIENT_ERRORS)
+                        if is_unfinished:
                             removal = removals[position]
-                            go_on = partial(self._go_on, removal, states[removal.place.root.name])
-                            start(position, go_on)
+                            start(position, partial(self._continue_removal, removal, states[removal.place.root.name]))
                         else:
                             answer(position, result, error)
 
-    def _short_removal(self, call: CleanupCall) -> Removal | None:
+    def _create_quick_removal(self, call: CleanupCall) -> Removal | None:
+        """Return a `Removal` for the call if it should be quick, or None if the call has to go through `clean`."""
         try:
-            removal = self._removal(call, locate(call.parameters, self._roots))
+            removal = self._create_removal(call, locate(call.parameters, self._roots))
         except (InvalidParametersError, RootChangedError):
             return None
         return removal if removal.is_short() else None
 
-    async def _go_on(self, removal: Removal, state: RootState) -> CleanupResult:
+    async def _continue_removal(self, removal: Removal, state: RootState) -> CleanupResult:
         try:
-            return await self._take_turns(removal, state)
+            return await self._remove_with_retries(removal, state)
         except RootChangedError:
             return await self.clean(removal.call)
 
-    async def _at_current_place(
+    async def _run_with_root_refresh(
         self, parameters: Mapping[str, str], act: Callable[[Place], Awaitable[ResultT]]
     ) -> ResultT:
-        """Act at the place that the parameters name. If its root has changed, look that up and act once more.
+        """Call `act` with the `Place` that the parameters name. If the root has changed, refresh it and retry once.
 
-        Raises `WrongStore` in place of a `RootChangedError` that concerns the whole root, if the stores are identified.
+        Once `identify_stores` has returned, a `RootChangedError` that affects the whole root is raised as `WrongStore`.
         """
         place = locate(parameters, self._roots)
         try:
             return await act(place)
         except RootChangedError:
-            await self._refresh(place.root.name, closely=self._ids is not None)
+            await self._refresh_root(place.root.name, closely=self._ids is not None)
         try:
             return await act(locate(parameters, self._roots))
         except RootChangedError as error:
@@ -352,18 +387,22 @@ class FileHandler(BatchHandler):
 
     async def _observe(self, parameters: Mapping[str, str], place: Place) -> str:
         try:
-            return await self._observations_of(place.root, parameters)(self._looking_at(parameters, place))
+            queue = self._choose_observation_queue(place.root, parameters)
+            return await queue(self._make_observation_call(parameters, place))
         except LongWalkError:
-            return await self._queue(self._walks, place.root, 1)(self._looking_at(parameters, place, is_brief=False))
+            slow_queue = self._get_queue(self._walks, place.root, 1)
+            return await slow_queue(self._make_observation_call(parameters, place, is_brief=False))
 
-    def _looking_at(
+    def _make_observation_call(
         self, parameters: Mapping[str, str], place: Place, *, is_brief: bool = True
     ) -> Callable[[Batch], str]:
-        """Return the blocking part of `observe`. With `is_brief`, that may raise `LongWalkError`."""
-        device, _ = self._identity(place.root.name)
+        """Return a blocking function that observes the target. With `is_brief`, that function may raise
+        `LongWalkError`.
+        """
+        device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()
 
-        def look(batch: Batch) -> str:
+        def observe_in_thread(batch: Batch) -> str:
             waited_s = 0.0 if is_brief else time.monotonic() - queued_s
             if waited_s > WALK_WAIT_S_MAX:
                 raise NotYet(WALKS_BUSY, again_in_s=WALK_WAIT_S_MAX)
@@ -371,33 +410,33 @@ class FileHandler(BatchHandler):
                 found = observe(place, batch.folders, device, directories=self._options.directories)
                 if isinstance(parameters, Doubted):
                     require_unused(batch, place, device, self._markers.ID_NAME, parameters.quiet_ms)
-                    if parameters.orphaned_for_ms and found != ABSENT and not is_of_file(found):
+                    if parameters.orphaned_for_ms and found != ABSENT and not is_file_identity(found):
                         orphaned_for_s = parameters.orphaned_for_ms / 1_000 + waited_s
                         require_no_late_writer(batch, place, device, orphaned_for_s, is_brief=is_brief)
             except OSError as error:
                 problem = f"{place.target}: {error}"
                 if isinstance(error, PermissionError):
-                    problem = with_advice(problem, place.root.real, place.path)
-                raise ObservationError(problem, of_target=is_of_target(error, place)) from error
+                    problem = add_permission_advice(problem, place.root.real, place.path)
+                raise ObservationError(problem, of_target=is_target_specific(error, place)) from error
             size_bytes = found.size_bytes if type(found) is SizedIdentity else None
-            has_other_links = size_bytes is None and is_of_file(found)  # only a file's last name has a size
+            has_other_links = size_bytes is None and is_file_identity(found)  # Only a file's last link has a size.
             inode_survives = found != ABSENT and (self._trash_ms > 0 or has_other_links)
             if inode_survives and may_be_reused_from_cache(batch, place, device):
                 return CachedIdentity(found, size_bytes)
             return found
 
-        return look
+        return observe_in_thread
 
     def _clean(self, call: CleanupCall, place: Place) -> Awaitable[CleanupResult]:
-        return self._take_turns(self._removal(call, place), self._states[place.root.name])
+        return self._remove_with_retries(self._create_removal(call, place), self._states[place.root.name])
 
-    def _removal(self, call: CleanupCall, place: Place) -> Removal:
-        device, _ = self._identity(place.root.name)
+    def _create_removal(self, call: CleanupCall, place: Place) -> Removal:
+        device, _ = self._get_root_identity(place.root.name)
         _check_target(place, call.target)
         return Removal(
             place,
             device,
-            self._fence(place.root, call),
+            self._get_fence(place.root, call),
             call,
             self._purgers[place.root.name],
             directories=self._options.directories,
@@ -405,66 +444,79 @@ class FileHandler(BatchHandler):
             own_changes=self._own_changes[place.root.name],
         )
 
-    async def _take_turns(self, removal: Removal, state: RootState) -> CleanupResult:
-        """`state` is that of its root when it began. Raises `RootChangedError` only if nothing was touched."""
+    async def _remove_with_retries(self, removal: Removal, state: RootState) -> CleanupResult:
+        """Call `removal.remove` repeatedly until it finishes or runs out of time, backing off while the lock is busy.
+
+        `state` is the root's state when the removal began. Raises `RootChangedError` only if nothing was changed.
+        """
         call = removal.call
-        # The last turn may wait behind those of many other directories, and its answer must still come in time.
+        # Reserve time for the last call. It may queue behind many other directories, and must still meet the deadline.
         reserve_s = call.remaining_s() / 2
         backoff = Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
         while True:
             try:
-                self._check_unchanged(state)
-                result = await self._removals_of(removal)(removal.remove)
+                self._check_root_unchanged(state)
+                queue = self._choose_removal_queue(removal)
+                result = await queue(removal.remove)
             except RootChangedError as error:
                 if removal.untouched:
                     raise
-                return removal.interrupted(str(error))
+                return removal.interrupted_result(str(error))
             except FenceBusyError as error:
-                is_overdue = call.remaining_s() < max(reserve_s, 2 * reserve_s - LOCK_WAIT_S_MAX)
-                if isinstance(error, LockHeldError) and is_overdue and removal.untouched and self._ids is not None:
+                initial_s = 2 * reserve_s
+                has_waited_too_long = call.remaining_s() < max(reserve_s, initial_s - LOCK_WAIT_S_MAX)
+                may_disable_handler = removal.untouched and self._ids is not None
+                if isinstance(error, LockHeldError) and has_waited_too_long and may_disable_handler:
                     self._held_locks[state.root.name] = error.path
                     raise WrongStore(str(error)) from error
                 wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
-                    return removal.interrupted(str(error))
+                    return removal.interrupted_result(str(error))
                 await asyncio.sleep(wait_s)
             else:
                 if result.verdict is not Verdict.GOES_ON or call.remaining_s() <= reserve_s or not call.may_proceed():
                     return result
 
-    def _check_unchanged(self, state: RootState) -> None:
+    def _check_root_unchanged(self, state: RootState) -> None:
         if self._states[state.root.name] is not state:
             raise RootChangedError(f"the root {state.root.configured} changed during the attempt")
 
-    def _observations_of(self, root: Root, parameters: Mapping[str, str]) -> GatheredCalls[Batch]:
-        if isinstance(parameters, Doubted) and parameters.quiet_ms:  # others must not wait for a large folder
-            return self._queue(self._walks, root, 1)
-        return self._queue(self._observations, root, CALLS_PER_HOP_MAX)
+    def _choose_observation_queue(self, root: Root, parameters: Mapping[str, str]) -> GatheredCalls[Batch]:
+        if isinstance(parameters, Doubted) and parameters.quiet_ms:  # This may scan a large folder, which is slow.
+            return self._get_queue(self._walks, root, 1)
+        return self._get_queue(self._observations, root, CALLS_PER_HOP_MAX)
 
-    def _removals_of(self, removal: Removal) -> GatheredCalls[Batch]:
+    def _choose_removal_queue(self, removal: Removal) -> GatheredCalls[Batch]:
         if removal.is_short():
-            return self._queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
-        return self._queue(self._emptyings, removal.place.root, 1)
+            return self._get_queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
+        return self._get_queue(self._emptyings, removal.place.root, 1)
 
-    def _queue(self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int) -> GatheredCalls[Batch]:
+    def _get_queue(
+        self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int
+    ) -> GatheredCalls[Batch]:
+        """Return the root's queue in `queues`, creating it if necessary."""
         if root.name not in queues:
-            identity = self._identity(root.name)
+            identity = self._get_root_identity(root.name)
             state = self._states[root.name]
 
             def begin_batch() -> Batch:
-                return Batch(Folders(root, identity, None if self._ids is None else state.confirm))
+                confirm = None if self._ids is None else state.require_unchanged
+                return Batch(Folders(root, identity, confirm))
 
             queues[root.name] = GatheredCalls(self._run_blocking, begin_batch, calls_per_hop, Batch.free)
         return queues[root.name]
 
-    def _fence(self, root: Root, call: CleanupCall) -> Fence:
+    def _get_fence(self, root: Root, call: CleanupCall) -> Fence:
         key = (root.name, call.cluster_id, call.founded_ms)
         if key not in self._fences:
             self._fences[key] = Fence(root.real, call.cluster_id, self._markers.owners, call.founded_ms)
         return self._fences[key]
 
-    async def _purge(self, name: str) -> None:
-        """Measure a root and purge its trash, also when the option is off: the trash may be older than that setting."""
+    async def _run_purge_loop(self, name: str) -> None:
+        """Measure a root's disk and purge its trash periodically, until cancelled.
+
+        This runs even if the `trash` option is off, because a trash may remain from when the option was on.
+        """
         pause_s = FIRST_PURGE_S
         logged = ""
         while True:
@@ -477,30 +529,31 @@ class FileHandler(BatchHandler):
             folders = Folders(state.root, state.identity)
             fences = [fence for (root, _, _), fence in self._fences.items() if root == name]
             try:
-                pause_s = await self._run_blocking(partial(_take_turn, purger, folders, fences))
+                pause_s = await self._run_blocking(partial(_run_purge_slice, purger, folders, fences))
             except RootChangedError:
-                continue  # `_watch` reports it
+                continue  # `_watch_root` reports the change.
             except Exception as error:  # noqa: BLE001 - the next turn may work
-                purger.note_failure(TRASH, error)
+                purger.record_failure(TRASH, error)
                 pause_s = CLOCK_EVERY_S
             for event, path in purger.take_lost():
                 _log.warning(event, handler=self._name, root=name, path=printable(path))
-            if (problem := purger.space.purge_problem) and problem != logged:
+            problem = purger.space.purge_problem
+            if problem and problem != logged:
                 logged = problem
                 _log.warning(PURGE_FAILED, handler=self._name, root=name, problem=problem)
 
-    # -- following the roots ----------------------------------------------------------------------------------
+    # -- tracking the roots -----------------------------------------------------------------------------------
 
-    def _usable(self, name: str) -> RootState:
-        """Raises `RootChangedError` with the root's problem."""
+    def _require_usable_root(self, name: str) -> RootState:
+        """Return a root's state, or raise `RootChangedError` with the root's problem if it is unusable."""
         state = self._states[name]
         if state.identity is None:
             raise RootChangedError(state.problem)
         return state
 
-    def _identity(self, name: str) -> RootIdentity:
-        """Which folder a root is. Raises `RootChangedError` while nothing may be cleaned there."""
-        state = self._usable(name)
+    def _get_root_identity(self, name: str) -> RootIdentity:
+        """Return a root's device and inode. Raises `RootChangedError` if the root is unusable or its id has changed."""
+        state = self._require_usable_root(name)
         if self._ids is not None and state.id != self._ids.get(name, ""):
             raise RootChangedError(f"the root {state.root.configured} has another id now; was another disk mounted?")
         assert state.identity is not None, "it is usable"
@@ -511,24 +564,32 @@ class FileHandler(BatchHandler):
 
     def _set_roots(self, roots: Sequence[Root]) -> None:
         if tuple(roots) != self._roots:
-            self._roots, self._stores = tuple(roots), _stores_of(roots)
+            self._roots = tuple(roots)
+            self._stores = _describe_stores(roots)
 
     def _examine_all(self) -> list[RootState]:
-        """Blocks. Raises `OSError` for a root whose targets cannot be derived; `probe` reports other problems."""
+        """Check all roots, and return their states. Blocks.
+
+        Raises `OSError` if canonical targets cannot be computed safely for a root. `probe` reports other problems.
+        """
         for root in self._roots:
             problem = problem_with(root.configured) or spelling_problem(root.real)
             if problem is not None:
                 raise OSError(problem)
         return [self._examine(RootState(root)) for root in self._roots]
 
-    async def _watch(self, name: str) -> None:
-        """Follow a root, and make its lock before the disk can fill. A cleanup reports what is wrong with the lock."""
+    async def _watch_root(self, name: str) -> None:
+        """Poll a root for changes until cancelled, and create its lock file early, before the disk can fill up.
+
+        Errors with the lock file are ignored here, because the next cleanup reports them.
+        """
         prepared: RootState | None = None
         while True:
             await asyncio.sleep(max(REFRESH_EVERY_S, len(self._roots) / REFRESHES_PER_S_MAX))
             try:
-                await self._refresh(name)
-                if (state := self._states[name]) is not prepared and state.identity and self._markers.cluster_id:
+                await self._refresh_root(name)
+                state = self._states[name]
+                if state is not prepared and state.identity and self._markers.cluster_id:
                     fence = Fence(state.root.real, self._markers.cluster_id, self._markers.owners)
                     with contextlib.suppress(OSError, FenceBusyError):
                         await self._run_blocking(fence.prepare)
@@ -536,22 +597,25 @@ class FileHandler(BatchHandler):
             except Exception:  # noqa: BLE001 - for example, no thread is available; the next try may work
                 _log.exception("file_root_not_examined", handler=self._name, root=name)
 
-    async def _refresh(self, name: str, *, closely: bool = False) -> None:
-        """Resolve a root again. If it is another folder, derive targets there, and close the old one's fences."""
+    async def _refresh_root(self, name: str, *, closely: bool = False) -> None:
+        """Check a root again. If its state has changed, switch to the new state, and close the old lock files."""
         async with self._refreshing[name]:
             before = self._states[name]
-            found = await self._run_look[name](partial(self._examine, before, closely=closely))
+            found = await self._run_root_check[name](partial(self._examine, before, closely=closely))
             if found == before:
                 return
-            with contextlib.suppress(HandlerSettingsError):  # recorded in the root's state
-                self._adopt(found)
+            with contextlib.suppress(
+                HandlerSettingsError
+            ):  # `_set_root_state` has recorded the error in the root's state.
+                self._set_root_state(found)
             now = self._states[name]
             if now != before:
                 folders = {"was": before.root.real, "now": now.root.real}
                 _log.warning("file_root_changed", handler=self._name, root=name, **folders, problem=now.problem or None)
-                await self._close([self._fences.pop(key) for key in [*self._fences] if key[0] == name])
+                stale_keys = [key for key in self._fences if key[0] == name]
+                await self._close_fences([self._fences.pop(key) for key in stale_keys])
 
-    def _adopt(self, state: RootState) -> None:
+    def _set_root_state(self, state: RootState) -> None:
         """Set a root's state. If it overlaps another root, mark it unusable and raise `HandlerSettingsError`."""
         name = state.root.name
         if state.warning and state.warning != self._states[name].warning:
@@ -564,31 +628,32 @@ class FileHandler(BatchHandler):
         self._walks.pop(name, None)
         self._purgers[name] = Purger(self._trash_ms, state.owner, self._floor, self._purgers[name].space)
         try:
-            self._enter_usable_roots()
+            self._register_usable_roots()
         except HandlerSettingsError as error:
             self._states[name] = RootState(state.root, problem=str(error))
-            self._enter_usable_roots()
+            self._register_usable_roots()
             raise
 
-    def _enter_usable_roots(self) -> None:
+    def _register_usable_roots(self) -> None:
         usable = {each.root.real: each.identity for each in self._states.values() if each.identity is not None}
         self._table.enter(self._name, sorted(usable))
         self._table.identify(self._name, usable)
 
-    async def _close(self, fences: Sequence[Fence]) -> None:
-        with contextlib.suppress(TimeoutError):  # a hanging call ends with the process
+    async def _close_fences(self, fences: Sequence[Fence]) -> None:
+        with contextlib.suppress(TimeoutError):  # A call that hangs is abandoned, and ends with the process.
             async with asyncio.timeout(STOP_S_MAX):
                 for fence in fences:
                     await self._run_blocking(fence.close)
 
 
-def _stores_of(roots: Sequence[Root]) -> tuple[Store, ...]:
-    """The first stands for the root from which a relative path starts."""
+def _describe_stores(roots: Sequence[Root]) -> tuple[Store, ...]:
+    """Describe the roots as stores. An extra unnamed store comes first, and records where relative paths start."""
     each_root = (Store(root.name, place=root.configured, prefix=f"{SCHEME}:{root.real}") for root in roots)
     return (Store("", place=roots[0].configured), *each_root)
 
 
-def _take_turn(purger: Purger, folders: Folders, fences: Sequence[Fence]) -> float:
+def _run_purge_slice(purger: Purger, folders: Folders, fences: Sequence[Fence]) -> float:
+    """Close idle lock files, purge the trash for one time slice, and return the seconds until the next call."""
     for fence in fences:
         fence.close_if_idle()
     with folders:
@@ -596,6 +661,7 @@ def _take_turn(purger: Purger, folders: Folders, fences: Sequence[Fence]) -> flo
 
 
 def _check_target(place: Place, committed: str) -> None:
+    """Raise `RootChangedError` if the path now resolves to a different target than the one that was committed."""
     if place.target != committed:
         former = committed.removeprefix(f"{SCHEME}:").removesuffix(f"/{place.path}")
         message = (
@@ -608,35 +674,41 @@ def _check_target(place: Place, committed: str) -> None:
 def file_handlers(
     run_blocking: RunBlocking, markers: Markers | None = None
 ) -> Callable[[Mapping[str, object], str], FileHandler]:
-    """The factory of all `file` handlers of a process. It raises `HandlerSettingsError`."""
+    """Return the factory for all `file` handlers of a process. The factory raises `HandlerSettingsError`."""
     configured = RootTable()
     real = RootTable()
     shared = markers or Markers()
 
-    def make(options: Mapping[str, object], name: str) -> FileHandler:
-        read = read_options(name, options, FileOptions)
-        roots = _read_roots(name, read.roots)
-        trash_ms = _read_trash_ms(name, read.trash)
+    def create_handler(options: Mapping[str, object], name: str) -> FileHandler:
+        parsed = read_options(name, options, FileOptions)
+        roots = _read_roots(name, parsed.roots)
+        trash_ms = _read_trash_ms(name, parsed.trash)
         try:
-            floor = parse_floor(read.free_space_min)
+            floor = parse_floor(parsed.free_space_min)
         except ValueError as error:
             raise HandlerSettingsError(name, "free_space_min", "is neither a size nor a share", str(error)) from None
         configured.enter(name, [root.configured for root in roots])
         return FileHandler(
-            name, roots, real, options=read, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking, floor=floor
+            name, roots, real, options=parsed, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking, floor=floor
         )
 
-    return make
+    return create_handler
 
 
 def configured_roots(handlers: Iterable[HandlerSettings]) -> list[str]:
-    """The roots of the `file` handlers among these, without a look at a disk. Raises `HandlerSettingsError`."""
+    """Return the root paths of all `file` handlers in `handlers`, without disk access.
+
+    Raises `HandlerSettingsError`.
+    """
     table = RootTable()
     paths = list[str]()
-    for name, options in ((each.name, each.options) for each in handlers if each.kind == SCHEME):
-        own = [root.configured for root in _read_roots(name, read_options(name, options, FileOptions).roots)]
-        table.enter(name, own)
-        paths += own
+    for handler in handlers:
+        if handler.kind != SCHEME:
+            continue
+        options = read_options(handler.name, handler.options, FileOptions)
+        handler_paths = [root.configured for root in _read_roots(handler.name, options.roots)]
+        table.enter(handler.name, handler_paths)
+        paths += handler_paths
     return list(dict.fromkeys(paths))
 
 
@@ -654,7 +726,8 @@ def _read_roots(handler: str, given: list[str] | dict[str, str]) -> tuple[Root, 
     roots: list[Root] = []
     for name, path in pairs:
         normal = os.path.normpath(path)
-        if not normal.startswith("/") or "\0" in path or ".." in path.split("/") or normal.strip("/") == "":
+        is_below_slash = normal.startswith("/") and normal.strip("/") != ""
+        if not is_below_slash or "\0" in path or ".." in path.split("/"):
             raise HandlerSettingsError(
                 handler, "roots", f"{path!r} is not an absolute folder below /", "write its path in full, without `..`"
             )

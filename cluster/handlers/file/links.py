@@ -1,9 +1,9 @@
-"""Tells the handler's own changes to a file with several hard links from those of others.
+"""Distinguishes ctime changes that this handler caused, by removing a hard link, from changes that others made.
 
-Removing one link changes the ctime of all, and so the identity that their claims have committed. Such a claim still
-holds if every change since it was observed was a removal by this handler.
+Removing one hard link changes the ctime that all links share, so the identities committed in the claims for the other
+links no longer match. Such a claim is still valid if every change since its observation was a removal by this handler.
 
-Must not know: how things are removed.
+Must not know: how files are removed.
 """
 
 import os
@@ -11,32 +11,43 @@ import os
 from garbagetruck.cluster.handlers.file.walk import identity
 
 FILES_MAX = 4_096
-"""Beyond this, all are forgotten. Their other links then take one more attempt."""
+"""The maximum number of files to track. When it is reached, all records are cleared.
+
+The remaining hard links of a forgotten file then need one more attempt.
+"""
 
 
 class OwnChanges:
-    """Of one root. Used under its lock."""
+    """The ctime changes that this handler has caused in one root by removing hard links.
+
+    Use it under the root's lock.
+    """
 
     def __init__(self) -> None:
         self._spans: dict[int, tuple[int, int]] = {}
-        """By inode: its ctime before and after the latest unbroken series of this handler's removals."""
+        """For each inode, its ctime before and after the latest uninterrupted series of removals by this handler."""
 
     def record(self, before: os.stat_result, after: os.stat_result) -> None:
-        """A link of this file has just been removed."""
-        since_ns = self._since_ns(before)
+        """Record that this handler has removed one hard link of a file, given the file's status before and after."""
+        since_ns = self._ctime_before_own_changes(before)
         if len(self._spans) >= FILES_MAX:
             self._spans.clear()
         self._spans[before.st_ino] = since_ns, after.st_ctime_ns
 
-    def explain(self, observed: str, status: os.stat_result) -> bool:
-        """Whether they are all that has happened to a file since it had the `observed` identity."""
+    def are_only_changes_since(self, observed: str, status: os.stat_result) -> bool:
+        """Return True if this handler's link removals are the only changes since the file had the identity
+        `observed`.
+        """
         match observed.split(":"):
             case [_, _, _, _, changed_ns, "file"] if changed_ns.isdecimal():
-                is_in_span = self._since_ns(status) <= int(changed_ns) <= status.st_ctime_ns
+                is_in_span = self._ctime_before_own_changes(status) <= int(changed_ns) <= status.st_ctime_ns
                 return is_in_span and observed == identity(status, int(changed_ns))
             case _:
                 return False
 
-    def _since_ns(self, status: os.stat_result) -> int:
+    def _ctime_before_own_changes(self, status: os.stat_result) -> int:
+        """Return the file's ctime before the handler's latest removals, or its current ctime if it has changed
+        since.
+        """
         first_ns, last_ns = self._spans.get(status.st_ino, (0, 0))
         return first_ns if last_ns == status.st_ctime_ns else status.st_ctime_ns

@@ -1,13 +1,15 @@
-"""Finds the marks of others who clean at, above or below a root.
+"""Detects other nodes, workers and clusters that clean in a root, or in a folder above or below it.
 
-A node leaves a marker in its roots, and a worker its host id. If two of them reach one file, it has two targets, and is
-deleted under one while it is leased under the other. So whoever comes second is refused.
+A node leaves a marker file in its roots, and a worker leaves a host id file. If a node and a worker, or two workers,
+can reach the same file, the file has two targets, and could be deleted under one while it is leased under the other. So
+whichever starts second is refused.
 
 Two clusters must not share a root either, since neither knows the other's leases. But a new cluster may take over the
-roots of one that is gone. So a root names its cluster in a file that is touched while that runs, and only a recent
-touch refuses another one.
+roots of a cluster that is gone. So each root has a cluster file, which holds the cluster's id and is touched regularly
+while that cluster runs. Only a recently touched cluster file keeps another cluster out.
 
-The search is bounded, and sees only this process's mounts: it catches mistakes, and proves nothing. All of it blocks.
+The search is bounded, and sees only this process's mounts, so it catches mistakes but guarantees nothing. All functions
+block.
 """
 
 import contextlib
@@ -27,34 +29,46 @@ from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.walk import closing
 
 MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
-"""Begins like the name of the lock, so that a script which spares the lock spares the marker, too."""
+"""The name prefix of a root's marker file.
+
+It starts like the lock file's name, so that a script that skips the lock file also skips the marker.
+"""
 ENTRIES_MAX = 10_000
-"""How many entries are read below a root in all, and in each folder above it."""
+"""The maximum number of directory entries to read: in total below a root, and per folder above it."""
 TOUCHED_S_MAX = 10.0
-"""How long a touch counts. Nodes touch their roots whenever they compare their stores, every two seconds."""
+"""How long a cluster counts as running after it last touched a root's cluster file.
+
+Nodes touch the file whenever they compare their stores, which is every two seconds.
+"""
 _CLUSTER_BYTES_MAX = 128
 
 
 def digest_of(real: str) -> str:
-    """What follows `MARKER_PREFIX` in the marker of the root at this path."""
+    """Return the hash of a root's real path, which follows `MARKER_PREFIX` in the name of the root's marker file."""
     return hashlib.blake2b(os.fsencode(real), digest_size=6).hexdigest()
 
 
 def hosts_above(real: str) -> Iterator[Path]:
-    """The host files at and above a folder."""
-    return filter(os.path.lexists, (folder / HOST_FILE for folder in upwards(real)))
+    """Yield the workers' host id files in the folder `real` and in its ancestors."""
+    return filter(os.path.lexists, (folder / HOST_FILE for folder in path_and_ancestors(real)))
 
 
 def markers_above(real: str) -> Iterator[Path]:
-    """The nodes' markers at and above a folder. Those of a node that has it under another path take a search."""
-    for folder in upwards(real):
+    """Yield the nodes' marker files in the folder `real` and in its ancestors.
+
+    Each folder is also listed, because a node that mounts it at a different path gives its marker a different name.
+    """
+    for folder in path_and_ancestors(real):
         yield from filter(os.path.lexists, [folder / f"{MARKER_PREFIX}{digest_of(str(folder))}"])
-        names = (each.name for each in islice(_entries(folder), ENTRIES_MAX))
+        names = (each.name for each in islice(_scan_ignoring_errors(folder), ENTRIES_MAX))
         yield from (folder / name for name in names if name.startswith(MARKER_PREFIX))
 
 
 def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
-    """The host files and markers in the nearest folders below a root. Links and mount points are not entered."""
+    """Yield the host id files and marker files below a root, searching breadth-first through `ENTRIES_MAX` entries.
+
+    The search does not enter symbolic links or mount points.
+    """
     folders = deque([real])
     left = ENTRIES_MAX
     while folders:
@@ -62,8 +76,10 @@ def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
         with contextlib.suppress(OSError), pinned(folder) as held:
             if folder != real and os.path.lexists(held / HOST_FILE):
                 yield Path(folder, HOST_FILE)
-        for entry in islice(_entries(folder), left) if left else ():
-            left = left - 1
+        if not left:
+            continue
+        for entry in islice(_scan_ignoring_errors(folder), left):
+            left -= 1
             path = f"{folder}/{entry.name}"
             if folder != real and entry.name.startswith(MARKER_PREFIX):
                 yield Path(path)
@@ -72,21 +88,28 @@ def marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
                     folders.append(path)
 
 
-def cluster_at(folder: Path, owners: Collection[int] = ()) -> tuple[str, bool]:
-    """The cluster that cleans a root, or did so last, and whether it runs. Empty if none is known."""
+def read_cluster_file(folder: Path, owners: Collection[int] = ()) -> tuple[str, bool]:
+    """Return the id of the cluster that last cleaned a root, and whether it is still running.
+
+    The id is "" if unknown.
+    """
     with contextlib.suppress(OSError), closing(open_plain(folder / CLUSTER_FILE, os.O_RDONLY, owners)) as file:
         is_running = abs(time.time() - os.fstat(file).st_mtime) < TOUCHED_S_MAX
         return os.read(file, _CLUSTER_BYTES_MAX).decode(errors="replace").strip(), is_running
     return "", False
 
 
-def other_cluster(real: str, own: str, folders: Iterable[Path], owners: Collection[int] = ()) -> str | None:
-    """Why the root `real` is refused, if another cluster runs in one of these folders.
+def find_cluster_conflict(real: str, own: str, folders: Iterable[Path], owners: Collection[int] = ()) -> str | None:
+    """Return an error message for the root `real` if a cluster other than `own` is running in one of `folders`.
 
-    A cluster may run within another's temporary folder, as in a test. Both then mean its files to go with that folder.
+    A cluster may run inside another cluster's temporary folder, as in a test. That is allowed, because both clusters
+    then expect its files to be deleted with that folder.
     """
-    for folder in (each for each in folders if DRAWN_NAME.findall(str(each)) == DRAWN_NAME.findall(real)):
-        cluster, is_running = cluster_at(folder, owners)
+    for folder in folders:
+        is_across_temporary_folder = DRAWN_NAME.findall(str(folder)) != DRAWN_NAME.findall(real)
+        if is_across_temporary_folder:
+            continue
+        cluster, is_running = read_cluster_file(folder, owners)
         if is_running and cluster not in ("", own):
             return (
                 f"another cluster, {cluster!r}, cleans {folder} now, and each could delete in {real} what the other "
@@ -95,46 +118,56 @@ def other_cluster(real: str, own: str, folders: Iterable[Path], owners: Collecti
     return None
 
 
-def show_cluster(folder: Path, own: str, owners: Collection[int] = ()) -> None:
-    """Show that this cluster runs in a root, as far as the disk allows. Call it unless `other_cluster` refuses."""
+def touch_cluster_file(folder: Path, own: str, owners: Collection[int] = ()) -> None:
+    """Write or touch a root's cluster file, to show that the cluster `own` is running there. Disk errors are ignored.
+
+    Call this only if `find_cluster_conflict` has found no conflict.
+    """
     path = folder / CLUSTER_FILE
     with contextlib.suppress(OSError):
-        if cluster_at(folder, owners)[0] == own:
-            with contextlib.suppress(PermissionError):  # another user has made it
+        recorded_cluster, _ = read_cluster_file(folder, owners)
+        if recorded_cluster == own:
+            with contextlib.suppress(PermissionError):  # If another user owns the file, it is replaced below.
                 os.utime(path, follow_symlinks=False)
                 return
         try:
             store_mark(path, own, replace=True)
-        except OSError:  # on a full disk, the old file's block may still do
+        except OSError:  # On a full disk, overwriting the existing file may still work.
             with closing(open_plain(path, os.O_WRONLY, owners)) as file:
-                os.ftruncate(file, os.write(file, f"{own}\n".encode()))
+                written = os.write(file, f"{own}\n".encode())
+                os.ftruncate(file, written)
 
 
 def leave_root(folder: Path, own: str, owners: Collection[int] = (), *, after_s: float = 0.0) -> None:
-    """Let the next cluster in after this time, unless somebody of this one touches the root meanwhile."""
+    """Backdate a root's cluster file, so that another cluster may take the root over in `after_s` seconds.
+
+    This has no effect if a node or worker of the cluster `own` touches the file again in the meantime.
+    """
     with contextlib.suppress(OSError):
-        if cluster_at(folder, owners) == (own, True):
+        if read_cluster_file(folder, owners) == (own, True):
             touched_s = time.time() - TOUCHED_S_MAX + after_s
             os.utime(folder / CLUSTER_FILE, (touched_s, touched_s), follow_symlinks=False)
 
 
-def conflict(real: str, mark: Path) -> str:
-    """Why the root `real` is refused, with the remedy."""
+def format_overlap_error(real: str, mark: Path) -> str:
+    """Format the error for a root that overlaps the root of the node or worker that left the file `mark`."""
     who = "worker" if mark.name == HOST_FILE else "node"
     if mark.parent == Path(real):
         relation = f"is a {who}'s root"
+    elif mark.is_relative_to(real):
+        relation = f"contains the {who}'s root {mark.parent}"
     else:
-        relation = f"{'contains' if mark.is_relative_to(real) else 'lies within'} the {who}'s root {mark.parent}"
+        relation = f"lies within the {who}'s root {mark.parent}"
     return (
         f"the root {real} {relation}, so one file would have two targets; "
         f"use separate folders, or, if that {who} and its leases are gone for good, remove {mark}"
     )
 
 
-def upwards(real: str) -> list[Path]:
+def path_and_ancestors(real: str) -> list[Path]:
     return [Path(real), *Path(real).parents]
 
 
-def _entries(folder: str | Path) -> Iterator[os.DirEntry[str]]:
+def _scan_ignoring_errors(folder: str | Path) -> Iterator[os.DirEntry[str]]:
     with contextlib.suppress(OSError), pinned(folder) as held, os.scandir(held) as entries:
         yield from entries

@@ -1,15 +1,15 @@
-"""Turns the parameters `path` and `root` into a place, and the canonical target `file:/real/root/segment/segment`.
+"""Converts the parameters `path` and `root` to a `Place`, and to the canonical target `file:/real/root/a/b`.
 
-This works on text alone, since the file need not exist yet.
+This module only processes strings and never accesses the disk, since the file need not exist yet.
 
 Invariants:
 
-- A place lies strictly below its root. No segment is `.`, `..` or empty.
-- No segment begins with `RESERVED_PREFIX`, so no client can name the lock or a tombstone.
-- Two spellings of one place give one target. A symbolic link could give a file a second target, but walk.py follows no
-  links, so that target is never removed.
+- A `Place` is strictly below its root. No segment is `.`, `..` or empty.
+- No segment begins with `RESERVED_PREFIX`, so no client can target the handler's lock or its temporary names.
+- Different spellings of one path give the same target. A symbolic link could give a file a second target, but walk.py
+  follows no links, so nothing is ever deleted through that second target.
 
-Must not know: how things are opened and removed.
+Must not know: how files are opened and removed.
 """
 
 import re
@@ -27,38 +27,38 @@ _ASCII_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """A folder below which things may be removed."""
+    """A configured folder below which the handler may delete files."""
 
     name: str
-    """What a client may call it in the parameter `root`."""
+    """The name by which a client selects this root in the parameter `root`."""
     configured: str
-    """The absolute path as the operator wrote it, without a slash at its end."""
+    """The root's absolute path as the operator wrote it, without a trailing slash."""
     real: str
-    """The same with all symbolic links resolved, as they were when the handler last looked."""
+    """The root's path with all symbolic links resolved, as of the handler's latest check."""
 
 
 class Place:
-    """A path below a root. It is never changed."""
+    """A validated path below a root. Treat it as immutable."""
 
     __slots__ = ("name", "parents", "path", "root", "target")
 
     def __init__(self, root: Root, path: str) -> None:
         self.root = root
         self.path = path
-        """Relative to the root: at least one segment, with one slash between two."""
+        """The path relative to the root: one or more segments, separated by single slashes."""
         self.target = f"{SCHEME}:{root.real}/{path}"
-        """The canonical target."""
+        """The canonical target, such as `file:/srv/uploads/42.jpg`."""
         self.parents = path.encode().split(b"/")
-        """The names of the folders to walk through, from the root."""
+        """The names of the folders between the root and the file, outermost first."""
         self.name = self.parents.pop()
-        """The last name."""
+        """The last segment of the path."""
 
 
 def locate(parameters: Mapping[str, str], roots: Sequence[Root]) -> Place:
-    """Find the place that the parameters name. `roots` is not empty. Raises `InvalidParametersError`.
+    """Return the `Place` that a cleanup's parameters name. Raises `InvalidParametersError`.
 
-    A relative path is meant from the root named by `root`, else from the first one; an absolute path has to lie within
-    a root, written as the operator wrote it or resolved.
+    A relative path starts at the root named by `root`, or else at the first of `roots`, which must not be empty. An
+    absolute path must be inside a root, and may use either the root's configured path or its resolved path.
     """
     check_keys(parameters, ("path", "root"), "give `path`, and `root` if needed")
     path = parameters.get("path", "")
@@ -66,8 +66,8 @@ def locate(parameters: Mapping[str, str], roots: Sequence[Root]) -> Place:
         raise InvalidParametersError("path", "is missing or empty", "name a file below the root, as in uploads/42")
     if not path.isprintable():
         _check_characters(path)
-    root, relative = _choose(path, parameters.get("root"), roots)
-    place = Place(root, _normal(relative))
+    root, relative = _split_root(path, parameters.get("root"), roots)
+    place = Place(root, _normalize_path(relative))
     target = place.target
     if len(target.encode()) > TARGET_BYTES_MAX or target.count("/") > TARGET_SEGMENTS_MAX:
         raise InvalidParametersError(
@@ -85,29 +85,31 @@ def _check_characters(path: str) -> None:
         raise InvalidParametersError("path", "is not valid UTF-8", "use names that are valid UTF-8") from None
 
 
-def _choose(path: str, wanted: str | None, roots: Sequence[Root]) -> tuple[Root, str]:
-    named = roots if wanted is None else [root for root in roots if root.name == wanted]
-    if not named:
+def _split_root(path: str, wanted: str | None, roots: Sequence[Root]) -> tuple[Root, str]:
+    """Return the root that `path` belongs to, and the path relative to that root. `wanted` is the parameter `root`."""
+    candidates = roots if wanted is None else [root for root in roots if root.name == wanted]
+    if not candidates:
         known = ", ".join(root.name for root in roots)
         raise InvalidParametersError("root", "is not a root of this handler", f"name one of {known}, or none")
     if not path.startswith("/"):
-        return named[0], path
-    # Collapse slashes, so that `//srv/files/x` equals `/srv/files/x`. Dots stay: a prefix with one matches no root.
-    plain = "/" + "/".join(filter(None, path.split("/")))
-    for root in named:
+        return candidates[0], path
+    # Collapse slashes, so that `//srv/files/x` equals `/srv/files/x`. Dot segments are not collapsed, so a path with
+    # one in the root's part matches no root.
+    collapsed = "/" + "/".join(filter(None, path.split("/")))
+    for root in candidates:
         for prefix in (root.configured, root.real):
-            if plain == prefix or plain.startswith(f"{prefix}/"):
-                return root, plain[len(prefix) + 1 :]
+            if collapsed == prefix or collapsed.startswith(f"{prefix}/"):
+                return root, collapsed[len(prefix) + 1 :]
     raise InvalidParametersError(
         "path", "lies outside the handler's roots", "name a path below a root, or a relative one"
     )
 
 
-def _normal(relative: str) -> str:
-    """Drop the segments that are empty or `.`, and check the others."""
+def _normalize_path(relative: str) -> str:
+    """Remove empty and `.` segments from a relative path, and validate the other segments."""
     enclosed = f"/{relative}/"
     if "//" not in enclosed and "/." not in enclosed and len(relative.encode()) <= SEGMENT_BYTES_MAX:
-        return relative  # no segment is empty, begins with a dot, or is too long
+        return relative  # Fast path: no segment is empty, begins with a dot, or is too long.
     segments = [segment for segment in relative.split("/") if segment not in ("", ".")]
     if not segments:
         raise InvalidParametersError("path", "names the root itself", "name something below it")

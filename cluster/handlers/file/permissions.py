@@ -1,11 +1,12 @@
-"""Explains a "Permission denied": finds the folder that is closed to this user, and the command that opens it.
+"""Adds advice to "Permission denied" errors: which folder this user cannot access, and the command that fixes it.
 
-The usual cause is a program that makes its own subfolder with the umask 022, so that only its owner can delete there.
+The usual cause is a program that creates a subfolder with the umask 022, so that only its owner can delete there.
 
-- A command changes only folders. A file may be private, or have a hard link that is still in use.
-- Outside the trash, a command runs as the folder's owner, who so gains nothing by swapping a folder for a link.
+- The advised commands change only folders. A file may be private, or have a hard link that is still in use.
+- Outside the trash, a command runs as the folder's owner, so that the owner gains no rights by replacing the folder
+  with a symbolic link.
 
-All of this blocks, and changes nothing. A folder that cannot be examined gives no advice.
+All functions block, and change nothing. If a folder cannot be examined, no advice is given.
 """
 
 import os
@@ -20,46 +21,53 @@ from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX
 
 DENIED = "Permission denied"
 UNCUT_CHARACTERS_MAX = ERROR_CHARACTERS_MAX - 32
-"""The longest error that is sure to stay whole, although the executor puts a few words before some errors."""
+"""The longest error that is never truncated. It leaves room for a prefix that the executor adds to some errors."""
 USE_UMASK = "give its program the umask 007 (`UMask=0007` in its unit)"
 SEE_WORKER = "see `garbagetruck docs deploy/any-user`"
 
 
-def with_advice(problem: str, root: str, path: str) -> str:
-    """Add advice to the error for a `path` below the real path `root`, if a folder is closed to this user."""
-    advice = _advice_for(root, path)
+def add_permission_advice(problem: str, root: str, path: str) -> str:
+    """Return the error `problem` with advice added, if a folder's permissions keep this user from deleting `path`.
+
+    `root` is the root's real path, and `path` is relative to it.
+    """
+    advice = _advise_on_path(root, path)
     if not advice:
         return problem
     if len(problem) + len(advice) < UNCUT_CHARACTERS_MAX:
         return f"{problem}; {advice}"
-    return f"{DENIED}; {advice}; {problem}"  # its end may be cut, so the advice comes first
+    return f"{DENIED}; {advice}; {problem}"  # The message may be truncated, so put the advice first.
 
 
-def with_trash_advice(problem: str, entry: str) -> str:
-    """Add advice to the error of a purge. The command runs as root, since a folder's owner cannot enter the trash."""
+def add_trash_permission_advice(problem: str, entry: str) -> str:
+    """Return the error of a purge with advice added, if this user cannot empty a folder in the trashed `entry`.
+
+    The advised command runs as the superuser, because the folder's owner cannot enter the trash.
+    """
     with suppress(OSError):
-        if _first_closed_folder(Path(entry)):
+        if _find_inaccessible_folder(Path(entry)):
             command = f"sudo find {shlex.quote(entry)} -type d -exec chown {os.geteuid()} {{}} +"
             return f"{DENIED} in another user's folder, so run `{command}`; {problem}"
     return problem
 
 
-def _advice_for(root: str, path: str) -> str:
+def _advise_on_path(root: str, path: str) -> str:
     target = Path(root, path)
     with suppress(OSError):
         for above in reversed(Path(path).parents[:-1]):
             folder = Path(root, above)
             status = folder.lstat()
-            is_open = _may_delete_in(status) if folder == target.parent else _has_rights(status, os.X_OK)
-            if not is_open:
-                return _advice(root, folder, status, with_subfolders=False)
-        if status_within := _first_closed_folder(target):
-            return _advice(root, target, status_within, with_subfolders=True)
+            is_parent = folder == target.parent
+            has_access = _may_delete_in(status) if is_parent else _has_rights(status, os.X_OK)
+            if not has_access:
+                return _format_advice(root, folder, status, with_subfolders=False)
+        if status_within := _find_inaccessible_folder(target):
+            return _format_advice(root, target, status_within, with_subfolders=True)
     return ""
 
 
-def _first_closed_folder(top: Path) -> os.stat_result | None:
-    """Return the status of a folder at or below `top` that this user cannot empty."""
+def _find_inaccessible_folder(top: Path) -> os.stat_result | None:
+    """Return the status of the first folder at or below `top` that this user cannot empty, or None."""
     own_status = top.lstat()
     if not stat.S_ISDIR(own_status.st_mode):
         return None
@@ -76,10 +84,11 @@ def _may_delete_in(folder: os.stat_result) -> bool:
 
 
 def _has_rights(folder: os.stat_result, needed: int) -> bool:
-    """Whether the folder's mode grants these rights. This user's own folders count as open."""
+    """Return True if the folder's mode grants this user the `needed` rights. Folders that the user owns always pass."""
     if folder.st_uid == os.geteuid():
         return True
-    granted = folder.st_mode >> 3 if _is_own_group(folder.st_gid) else folder.st_mode
+    group_bits = folder.st_mode >> 3
+    granted = group_bits if _is_own_group(folder.st_gid) else folder.st_mode
     return granted & needed == needed
 
 
@@ -87,33 +96,41 @@ def _is_own_group(gid: int) -> bool:
     return gid == os.getegid() or gid in os.getgroups()
 
 
-def _advice(root: str, path: Path, closed: os.stat_result, *, with_subfolders: bool) -> str:
-    """Return the cause and its remedy. `closed` is the status of `path`, or with `with_subfolders` of one below it."""
-    cause = f"a folder of user {closed.st_uid} has the mode {stat.S_IMODE(closed.st_mode):o}"
-    changes = [["chmod", "g+rwx,a-t" if closed.st_mode & stat.S_ISVTX else "g+rwx"]]
-    if not _is_own_group(closed.st_gid):
-        shared_gid = _group_of_all_writers(root)
+def _format_advice(root: str, path: Path, blocked: os.stat_result, *, with_subfolders: bool) -> str:
+    """Describe why a folder is inaccessible, and how to fix it.
+
+    `blocked` is the status of that folder, which is `path` itself or, if `with_subfolders` is set, may be below `path`.
+    """
+    cause = f"a folder of user {blocked.st_uid} has the mode {stat.S_IMODE(blocked.st_mode):o}"
+    is_sticky = blocked.st_mode & stat.S_ISVTX
+    new_mode = "g+rwx,a-t" if is_sticky else "g+rwx"
+    changes = [["chmod", new_mode]]
+    if not _is_own_group(blocked.st_gid):
+        shared_gid = _find_shared_group(root)
         if shared_gid is None:
-            join = f"add user {os.geteuid()} to its group {closed.st_gid}, and restart this node or worker"
+            join = f"add user {os.geteuid()} to its group {blocked.st_gid}, and restart this node or worker"
             return f"{cause}; {join}, or {SEE_WORKER}"
         changes.insert(0, ["chgrp", str(shared_gid)])
-    command = _command(path, closed.st_uid, changes, with_subfolders=with_subfolders)
-    is_private = not closed.st_mode & stat.S_IRWXG
+    command = _build_fix_command(path, blocked.st_uid, changes, with_subfolders=with_subfolders)
+    is_private = not blocked.st_mode & stat.S_IRWXG
     prevention = f"{USE_UMASK}; if it makes private folders on purpose, {SEE_WORKER}" if is_private else USE_UMASK
     return f"{cause}, so run `{command}`; to prevent this, {prevention}"
 
 
-def _group_of_all_writers(root: str) -> int | None:
-    """Return the root's group, if this user is in it, and other users must be in it to write there."""
+def _find_shared_group(root: str) -> int | None:
+    """Return the root's group id if this user is a member and the root is not world-writable, and otherwise None.
+
+    Every other user who writes in such a root must be in that group too, unless that user owns the root.
+    """
     status = Path(root).stat()
     is_public = status.st_mode & stat.S_IWOTH
     return status.st_gid if _is_own_group(status.st_gid) and not is_public else None
 
 
-def _command(path: Path, owner: int, changes: list[list[str]], *, with_subfolders: bool) -> str:
+def _build_fix_command(path: Path, owner: int, changes: list[list[str]], *, with_subfolders: bool) -> str:
     as_owner = shlex.join(["sudo", "-u", f"#{owner}"])
     if not with_subfolders:
         return " && ".join(f"{as_owner} {shlex.join([*change, str(path)])}" for change in changes)
-    # Each folder is opened before `find` enters it. `find` also needs a working folder that the owner may enter.
+    # `-exec … \;` fixes each folder before `find` enters it. `env -C /` sets a working directory the owner can enter.
     actions = " ".join(rf"-exec {shlex.join(change)} {{}} \;" for change in changes)
     return f"{as_owner} env -C / find {shlex.quote(str(path))} -type d {actions}"

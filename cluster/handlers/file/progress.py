@@ -1,9 +1,10 @@
-"""The file in which a root remembers how far its cluster had come. Only a leader writes it. All of this blocks.
+"""Reads and writes a root's progress file, which records how far the cluster's log had advanced.
 
-It is written in place and at one size, which works on a full disk and disturbs no copy of the root. It is not synced:
-an older content can only miss an alarm.
+Only the leader writes the file. It has a fixed size and is overwritten in place, which works on a full disk and does
+not disturb a program that copies the root. It is not synced, because stale content can only cause a missed alarm. All
+functions block.
 
-Must not know: what follows from its content (`cleanup/root_watch.py`).
+Must not know: what is concluded from the file's content (see `cleanup/root_watch.py`).
 """
 
 import contextlib
@@ -27,36 +28,42 @@ Number = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """FORMAT, as JSON."""
+    """The content of a root's progress file. FORMAT: it is stored as JSON, and other versions read it."""
 
     incarnation: Number
     incarnation_id: str
-    """Tells apart two restores that chose one number. It may be empty."""
+    """An id that distinguishes two restores that chose the same incarnation number. It may be empty."""
     index: Number
-    """The writer had applied the log up to here."""
+    """The index of the last log entry that the writer had applied."""
     clock_ms: Number
     time_of_day_ms: int
-    """What the state gave as the time of day of that cluster time. A state with another history gives another one."""
+    """The wall-clock time to which the writer's state mapped `clock_ms`.
+
+    A cluster state with a different history maps the same cluster time to a different value.
+    """
     writer: str
-    """A process."""
+    """An id of the process that wrote the file."""
     written_ms: int
-    """The writer's time of day, so it differs with each write."""
+    """The writer's wall-clock time of the write, which makes the content differ on each write."""
     founded_ms: int = 0
-    """When the writer's cluster was founded, which also tells two foundings apart. 0: its state does not say."""
+    """When the writer's cluster was founded, or 0 if unknown. It distinguishes two clusters with the same id."""
     is_reused: bool = False
-    """The writer's cluster has taken this file over from an earlier cluster with the same id."""
+    """True if the writer's cluster took this file over from an earlier cluster with the same id."""
 
     def predates(self, founded_ms: int) -> bool:
-        """Whether another cluster wrote this before the founding at `founded_ms`.
+        """Return True if a different cluster wrote this record before the cluster founded at `founded_ms` existed.
 
-        The time alone would prove nothing, because a cluster's clock can be set back to before its own founding.
+        The write time alone would prove nothing, because a cluster's clock can be set back to before its founding.
         """
         return self.founded_ms != founded_ms and self.written_ms < founded_ms
 
 
 @dataclass(frozen=True, slots=True)
 class ProgressFile:
-    """`read` and `write` raise `RootChangedError` unless the folder at `root` has the id `root_id`."""
+    """The progress file of one cluster in one root.
+
+    `read` and `write` raise `RootChangedError` unless the folder at `root` still has the id `root_id`.
+    """
 
     root: str
     root_id: str
@@ -67,14 +74,20 @@ class ProgressFile:
         return Path(self.root, f"{RESERVED_PREFIX}fence-progress-{self.cluster_id}")
 
     def present_id(self) -> str:
-        """The id that the folder has now, whichever that is. Raises as `read_id` does."""
+        """Return the id that the root folder currently has, without comparing it to `root_id`.
+
+        Raises `OSError`, or `RootChangedError` if the id file is damaged.
+        """
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             return read_id(self.root, folder)
 
     def read(self) -> Progress | None:
-        """None if there is no such file. Raises `OSError`, and `ValueError` if it is damaged."""
+        """Return the file's content, or None if it does not exist.
+
+        Raises `OSError`, or `ValueError` if it is damaged.
+        """
         with (
-            self._pinned() as path,
+            self._path_in_verified_root() as path,
             contextlib.suppress(FileNotFoundError),
             closing(open_plain(path, os.O_RDONLY)) as file,
         ):
@@ -82,20 +95,28 @@ class ProgressFile:
         return None
 
     def write(self, progress: Progress) -> None:
-        """Raises `OSError`. A folder without an id may be a bare mount point, and gets nothing."""
+        """Overwrite or create the progress file. Raises `OSError`.
+
+        The file is not created in a folder without a root id, because that folder may be a mount point without its
+        disk.
+        """
         line = msgspec.json.encode(progress).ljust(FILE_BYTES - 1)
-        with self._pinned() as path:
+        with self._path_in_verified_root() as path:
+            owners = (0,) if is_root() else ()
             try:
-                with closing(open_plain(path, os.O_WRONLY, (0,) if is_root() else ())) as file:
+                with closing(open_plain(path, os.O_WRONLY, owners)) as file:
                     os.write(file, line)
             except (FileNotFoundError, PermissionError) as error:
-                # Removing the file of a reused root is an operator's decision, which this write must not undo.
+                # If the file came from an earlier cluster, an operator removes it on purpose. Do not re-create it.
                 was_removed = progress.is_reused and isinstance(error, FileNotFoundError)
                 if self.root_id and not was_removed:
                     store_mark(path, line.decode(), replace=True)
 
     @contextlib.contextmanager
-    def _pinned(self) -> Iterator[Path]:
+    def _path_in_verified_root(self) -> Iterator[Path]:
+        """Open the root and check its id, then yield a path to the progress file that goes through the open
+        descriptor.
+        """
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             if read_id(self.root, folder) != self.root_id:
                 raise RootChangedError(f"the root {self.root} has just changed")

@@ -1,10 +1,13 @@
-"""Decides when a trash's entries are due, and purges them in short turns. Every node does so, leader or not.
+"""Decides when trash entries are due, and purges them in short time slices (*turns*). Every node does this.
 
-An entry is purged when two clocks agree: the wall clock has passed the promised time, and the trash's `RunningClock`
-has counted the whole period. So a wall clock that is wrong, at either end, cannot shorten the period. Only a
-floor of free space can: while it calls for a purge (floor.py), the oldest entries go first, one at a time.
+An entry is purged only when two clocks agree: the wall clock has passed the promised time, and the trash's
+`RunningClock` has counted the whole retention period. So a wall clock that is wrong, whether at trashing or at purging,
+cannot shorten the period. Only a shortage of free space can (see floor.py). The oldest entries are then purged first,
+one at a time.
 
-All of this blocks. Must not know: the event loop, claims.
+A *pass* lists the whole trash to purge what is due. A *survey* lists it to measure it (see survey.py).
+
+All functions block. Must not know: the event loop, claims.
 """
 
 import contextlib
@@ -22,31 +25,33 @@ from garbagetruck.base.privileged import is_root, open_plain
 from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
-from garbagetruck.cluster.handlers.file.sizes import Size, bytes_of
+from garbagetruck.cluster.handlers.file.sizes import Size, freed_file_bytes
 from garbagetruck.cluster.handlers.file.survey import Survey
 from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, opened_trash
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, ForbiddenError, StoppedError, closing
 from garbagetruck.cluster.handlers.interface import Space
 
 TURN_S_MAX = 0.2
-"""How long one turn works. An equal pause follows it."""
+"""The length of one time slice of purging. If work remains, a pause of the same length follows."""
 PAUSE_S_MIN = 1.0
 FLOOR_EVERY_S = 0.25
 CLOCK_EVERY_S = 10.0
-"""How often the clock is stored. A restart loses at most this much."""
+"""How often the trash's `RunningClock` is saved to disk. A restart loses at most this much of its time."""
 PASS_EVERY_S = 600.0
-"""The longest pause between two passes: other nodes add entries that this one has not seen."""
+"""The longest interval between two scans for due entries. Scans repeat because other nodes also add entries."""
 LISTING_SHARE_MAX = 0.01
-"""Passes are spaced so that listing a large trash takes at most this share of the time. So are surveys."""
+"""The largest fraction of the time to spend on listing the trash. Scans of a large trash are spaced out to meet it."""
 RESTORED_MS = 30 * 86_400_000
-"""How long after its due time a restored entry still stops a retry of its cleanup."""
+"""How long the note of a restored entry is kept after its due time, to stop a retried cleanup from deleting it
+again.
+"""
 OLDEST_MAX = 5_000
-"""How many entries are at hand for the floor. When they are purged, a survey finds more."""
+"""How many of the oldest entries are remembered for early purging. When they are gone, a new scan finds more."""
 PURGED_EARLY = "trash_purged_early"
 BYPASSED = "trash_bypassed"
 _CLOCK_BYTES = 20
-_PLANTED = frozenset({errno.ELOOP, errno.EINVAL, errno.EPERM})
-"""How `open_plain` refuses a file."""
+_UNTRUSTED_FILE_ERRNOS = frozenset({errno.ELOOP, errno.EINVAL, errno.EPERM})
+"""The error numbers with which `open_plain` rejects a link, a special file or another user's file."""
 
 
 def wall_ms() -> int:
@@ -58,10 +63,11 @@ def monotonic_ms() -> int:
 
 
 class RunningClock:
-    """Counts the milliseconds during which some process served a trash. Used from any thread.
+    """A persistent clock that advances only while some process is managing the trash. Usable from any thread.
 
-    Each process counts on from the highest value that it has read, by its monotonic clock. A new trash starts at the
-    wall clock's time, so a lost file only leaves the decision to the wall clock.
+    Each process continues from the highest value that it has read from the trash's `clock` file, using its monotonic
+    clock. Without that file, the clock starts at the wall-clock time, so losing the file only means that the wall clock
+    alone decides.
     """
 
     def __init__(self) -> None:
@@ -71,24 +77,27 @@ class RunningClock:
         return self.synchronize(trash) if self._offset_ms is None else monotonic_ms() + self._offset_ms
 
     def synchronize(self, trash: Trash) -> int:
-        """Catch up with the stored value, store this one, and return it. Raises `OSError`."""
+        """Advance this clock to the stored value if that is later, save the result, and return it. Raises `OSError`."""
         owners = [os.fstat(trash.descriptor).st_uid] if is_root() else []
         try:
             file = open_plain("clock", os.O_RDWR | os.O_CREAT, owners, dir_fd=trash.descriptor)
         except OSError as error:
-            if error.errno not in NO_ROOM | _PLANTED:
+            if error.errno not in NO_ROOM | _UNTRUSTED_FILE_ERRNOS:
                 raise
-            return self._catch_up(b"")  # a full disk must still be purged
+            return self._advance_to_stored_time(
+                b""
+            )  # Purging must work without the clock file, for example on a full disk.
         with closing(file):
-            now_ms = self._catch_up(os.pread(file, _CLOCK_BYTES, 0))
-            with contextlib.suppress(OSError):  # likewise
+            now_ms = self._advance_to_stored_time(os.pread(file, _CLOCK_BYTES, 0))
+            with contextlib.suppress(OSError):  # Purging must continue even if the disk is too full for this write.
                 os.pwrite(file, b"%0*d" % (_CLOCK_BYTES, now_ms), 0)
         return now_ms
 
-    def _catch_up(self, stored: bytes) -> int:
+    def _advance_to_stored_time(self, stored: bytes) -> int:
         at_ms = monotonic_ms()
         known = [int(stored)] if stored.isdigit() else []
-        known += [] if self._offset_ms is None else [at_ms + self._offset_ms]
+        if self._offset_ms is not None:
+            known.append(at_ms + self._offset_ms)
         now_ms = max(known, default=wall_ms())
         self._offset_ms = now_ms - at_ms
         return now_ms
@@ -96,33 +105,42 @@ class RunningClock:
 
 @dataclass(slots=True)
 class _Pass:
-    """One walk through all shards."""
+    """The state of one scan through all shards of the trash, which purges the entries that are due."""
 
     shards: list[str]
     next_ms: float
-    """When the next pass is needed, on the running clock."""
+    """When the next scan is needed, on the trash's `RunningClock`."""
     due: list[str] = field(default_factory=list)
-    """Names that are still to be purged, all in one shard."""
+    """The names of the due entries that remain to be purged in the current shard."""
     listing_s: float = 0.0
 
 
 class Purger:
-    """Purges and measures one root's trash. One thread at a time calls `turn`; any other may read the attributes."""
+    """Purges and measures one root's trash.
+
+    Only one thread at a time may call `turn`. Other threads may read the attributes.
+    """
 
     def __init__(
         self, period_ms: int, owner: int | None = None, floor: Floor | None = None, space: Space | None = None
     ) -> None:
-        """`period_ms` is how long new entries stay; 0 if this handler adds none. `owner` is the trash's."""
+        """Create a purger for a trash that belongs to the user id `owner`.
+
+        `period_ms` is how long new entries stay in the trash, or 0 if this handler adds none.
+        """
         self.owner = owner
         self.period_ms = period_ms
         self.clock = RunningClock()
         self.space = space or Space(store="", free_bytes=0, total_bytes=0)
         self.floor = floor
         self.lost: deque[tuple[str, str]] = deque()
-        """`PURGED_EARLY` or `BYPASSED`, with the path. Any thread appends, and `take_lost` removes."""
+        """The files that were deleted early for lack of space, as (`PURGED_EARLY` or `BYPASSED`, path).
+
+        Any thread may append, and `take_lost` removes the items.
+        """
         self._room = Room(floor)
         self._size = Size()
-        """Of the trash, by the latest survey that has ended."""
+        """The size of the trash, as measured by the latest completed survey."""
         self._pass: _Pass | None = None
         self._survey = Survey([], {}, 0)
         self._oldest: list[Entry] = []
@@ -131,41 +149,47 @@ class Purger:
         self._has_removed = False
 
     def turn(self, root: int) -> float:
-        """Work for at most `TURN_S_MAX`, and return the seconds until the next turn. Raises `OSError`."""
+        """Purge and measure for at most `TURN_S_MAX`, and return the seconds until the next call. Raises `OSError`."""
         self._turn_ends_s = time.monotonic() + TURN_S_MAX
         try:
             with opened_trash(root, owner=self.owner) as trash:
-                if (now_ms := self.clock.now_ms(trash)) >= self._next_clock_ms:
+                now_ms = self.clock.now_ms(trash)
+                if now_ms >= self._next_clock_ms:
                     now_ms = self.clock.synchronize(trash)
                     self._next_clock_ms = now_ms + min(CLOCK_EVERY_S * 1_000, self.period_ms or math.inf)
-                self._make_room(trash)
-                self._measure(trash, now_ms)
+                self._purge_for_free_space(trash)
+                self._measure_trash(trash, now_ms)
                 self._purge_due(trash, now_ms)
         except FileNotFoundError:
             self.space = replace(self.space, trash_entries=0, trash_bytes=0)
         finally:
-            self._look_at_disk(root)
-        if not self._has_turn():
+            self._update_disk_usage(root)
+        if not self._has_time_left():
             return TURN_S_MAX
         return PAUSE_S_MIN if self.floor is None else FLOOR_EVERY_S
 
     def take_lost(self) -> list[tuple[str, str]]:
-        """Count and return what was deleted before its time since the last call. Call it between turns."""
+        """Return the files that were deleted early since the last call, and add their number to `space`.
+
+        Do not call this while `turn` is running.
+        """
         if taken := [self.lost.popleft() for _ in range(len(self.lost))]:
             count = self.space.purged_early + len(taken)
             self.space = replace(self.space, purged_early=count, purged_early_wall_ms=wall_ms())
         return taken
 
-    def note_failure(self, name: str, error: Exception) -> None:
-        first = self.space.purge_problem or printable(f"{name}: {getattr(error, 'strerror', None) or error}")
+    def record_failure(self, name: str, error: Exception) -> None:
+        """Count a failed purge in `space`, and keep its message unless an earlier problem is already recorded."""
+        reason = getattr(error, "strerror", None) or error
+        first = self.space.purge_problem or printable(f"{name}: {reason}")
         self.space = replace(self.space, purges_failed=self.space.purges_failed + 1, purge_problem=first)
 
-    def _has_turn(self) -> bool:
+    def _has_time_left(self) -> bool:
         return time.monotonic() < self._turn_ends_s
 
-    def _look_at_disk(self, folder: int) -> None:
+    def _update_disk_usage(self, folder: int) -> None:
         room = self._room
-        room.look(os.fstatvfs(folder), monotonic_ms())
+        room.update(os.fstatvfs(folder), monotonic_ms())
         self.space = replace(
             self.space,
             free_bytes=room.free_bytes,
@@ -177,127 +201,146 @@ class Purger:
         )
 
     def _needs_purge(self, trash: Trash) -> bool:
-        self._look_at_disk(trash.descriptor)
+        self._update_disk_usage(trash.descriptor)
         last = self._size
         so_far = self._survey.size
         return self._room.needs_purge(max(last.disk_bytes, so_far.disk_bytes), max(last.inodes, so_far.inodes))
 
-    def _make_room(self, trash: Trash) -> None:
-        while self._oldest and self._has_turn() and self._needs_purge(trash):
+    def _purge_for_free_space(self, trash: Trash) -> None:
+        """Purge the oldest entries early while the disk is short of space, and then remove empty shards if it still
+        is.
+        """
+        while self._oldest and self._has_time_left() and self._needs_purge(trash):
             entry = self._oldest[0]
             try:
                 with contextlib.suppress(FileNotFoundError), trash.shard(entry.key) as shard:
                     self._purge_early(shard, entry)
             except (StoppedError, FenceBusyError):
-                self._next_ms = 0  # if the floor is met meanwhile, a pass finishes the folder
+                self._next_ms = 0  # If the shortage ends first, the next scan finishes this partly purged folder.
                 return
             except (OSError, ForbiddenError) as error:
-                self.note_failure(entry.name, error)
+                self.record_failure(entry.name, error)
             del self._oldest[0]
-        if not self._oldest and self._room.is_below():
-            for name in takewhile(lambda _: self._has_turn(), trash.shards()):
+        if not self._oldest and self._room.is_below_minimum():
+            for name in takewhile(lambda _: self._has_time_left(), trash.shards()):
                 trash.remove_if_empty(name)
 
     def _purge_early(self, shard: Shard, entry: Entry) -> None:
-        is_whole = not entry.is_purging and not shard.is_spoiled(entry.key)
-        has_begun = is_whole and shard.begin_purge(entry.name, self._note_removed)
+        is_whole = not entry.is_purging and not shard.is_partly_purged(entry.key)
+        has_begun = is_whole and shard.begin_purge(entry.name, self._record_removal)
         if has_begun and entry.note is not None and entry.note.until_ms > wall_ms():
             self.lost.append((PURGED_EARLY, entry.path))
-        for name in {entry.name, f"{entry.key}.{PURGING}"}:  # also if another node began it
-            if shard.look(name) is not None:
+        for name in {entry.name, f"{entry.key}.{PURGING}"}:  # This also finishes a purge that another node began.
+            if shard.lstat(name) is not None:
                 self._delete(shard, name)
 
-    def _measure(self, trash: Trash, now_ms: int) -> None:
+    def _measure_trash(self, trash: Trash, now_ms: int) -> None:
+        """Continue the current survey of the trash's size and oldest entries, or start a new survey if one is due."""
         if self._survey.has_ended():
             needs_more = self._survey.entries and not self._oldest and self._needs_purge(trash)
             if now_ms < self._next_survey_ms and not needs_more:
                 return
-            self._survey = Survey(trash.shards(), self._survey.folders, OLDEST_MAX if self.floor else 0)
+            oldest_max = OLDEST_MAX if self.floor else 0
+            self._survey = Survey(trash.shards(), self._survey.folders, oldest_max)
         survey = self._survey
-        survey.go_on(trash, self._has_turn)
+        survey.advance(trash, self._has_time_left)
         if not survey.shards:
             self._oldest = survey.oldest
         if survey.has_ended():
-            self._next_survey_ms = now_ms + _pause_ms(survey.listing_s)
+            self._next_survey_ms = now_ms + _pause_after_scan_ms(survey.listing_s)
             self._size = survey.size
             self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.file_bytes)
 
     def _purge_due(self, trash: Trash, now_ms: int) -> None:
         if self._pass is None and now_ms >= self._next_ms:
             latest_ms = now_ms + min(PASS_EVERY_S * 1_000, self.period_ms or math.inf)
-            self._pass, self.space = _Pass(trash.shards(), latest_ms), replace(self.space, purge_problem="")
-        if self._pass is not None and self._go_on(trash, self._pass, now_ms):
-            self._next_ms = max(self._pass.next_ms, now_ms + _pause_ms(self._pass.listing_s))
+            self._pass = _Pass(trash.shards(), latest_ms)
+            self.space = replace(self.space, purge_problem="")
+        if self._pass is not None and self._continue_scan(trash, self._pass, now_ms):
+            self._next_ms = max(self._pass.next_ms, now_ms + _pause_after_scan_ms(self._pass.listing_s))
             self._pass = None
 
-    def _go_on(self, trash: Trash, current: _Pass, now_ms: int) -> bool:
-        """Return whether the pass has ended."""
-        while (current.due or current.shards) and self._has_turn():
+    def _continue_scan(self, trash: Trash, current: _Pass, now_ms: int) -> bool:
+        """Continue a scan for due entries until the time slice ends. Return True if the scan is complete."""
+        while (current.due or current.shards) and self._has_time_left():
             name = current.due.pop() if current.due else current.shards.pop()
             try:
                 with trash.shard(name) as shard:
                     if NAME.fullmatch(name):
-                        self._purge(shard, name, current, now_ms)
+                        self._purge_if_expired(shard, name, current, now_ms)
                     else:
-                        self._list(shard, current, now_ms)
+                        self._collect_due_entries(shard, current, now_ms)
             except StoppedError:
                 current.due += {name, f"{name.partition('.')[0]}.{PURGING}"}
             except FileNotFoundError:
-                pass  # another node has removed the empty shard
+                pass  # Another node has removed the empty shard.
             except FenceBusyError:
                 current.next_ms = now_ms
             except (OSError, ForbiddenError) as error:
-                self.note_failure(name, error)
+                self.record_failure(name, error)
         return not current.due and not current.shards
 
-    def _list(self, shard: Shard, current: _Pass, now_ms: int) -> None:
+    def _collect_due_entries(self, shard: Shard, current: _Pass, now_ms: int) -> None:
         started_s = time.thread_time()
-        for name, due_ms in _due_times(shard):
+        for name, due_ms in _list_due_times(shard):
             if due_ms <= now_ms:
                 current.due.append(name)
             else:
                 current.next_ms = min(current.next_ms, due_ms)
         current.listing_s += time.thread_time() - started_s
 
-    def _purge(self, shard: Shard, name: str, current: _Pass, now_ms: int) -> None:
+    def _purge_if_expired(self, shard: Shard, name: str, current: _Pass, now_ms: int) -> None:
         key, _, part = name.partition(".")
         if part in ("", RESTORED):
             with shard.locked():
                 shard.drop_note(key, restored_too=part == RESTORED)
         elif part == PURGING:
             self._delete(shard, name)
-        elif (note := shard.note(key)) is None:
-            pass  # its promised time is unknown: `trash list` shows it, and an operator decides
+        elif (note := shard.read_note(key)) is None:
+            pass  # Without a note, the entry's purge time is unknown. `trash list` shows it for an operator to decide.
         elif (left_ms := note.until_ms - wall_ms()) > 0:
             current.next_ms = min(current.next_ms, now_ms + left_ms)
         else:
             self._delete(shard, name)
 
     def _delete(self, shard: Shard, name: str) -> None:
-        """A turn ends only after progress. Otherwise a large folder that cannot be emptied would take all turns."""
+        """Permanently delete one entry, and ignore the end of the time slice until at least one file has been removed.
+
+        Otherwise a large folder that cannot be emptied would be retried in every time slice, and block all other
+        entries.
+        """
         self._has_removed = False
-        shard.purge(name, lambda: self._has_turn() or not self._has_removed, self._note_removed)
+        shard.purge(name, lambda: self._has_time_left() or not self._has_removed, self._record_removal)
 
-    def _note_removed(self, removed: os.stat_result) -> None:
+    def _record_removal(self, removed: os.stat_result) -> None:
         self._has_removed = True
-        self._room.expect(removed)
-        self.space = replace(self.space, purged_bytes=self.space.purged_bytes + bytes_of(removed))
+        self._room.expect_freed_space(removed)
+        self.space = replace(self.space, purged_bytes=self.space.purged_bytes + freed_file_bytes(removed))
 
 
-def _pause_ms(listing_s: float) -> float:
+def _pause_after_scan_ms(listing_s: float) -> float:
+    """Return the pause before the next scan, given the CPU seconds that the last scan spent on listing."""
     return max(PAUSE_S_MIN, listing_s / LISTING_SHARE_MAX) * 1_000
 
 
-def _due_times(shard: Shard) -> Iterator[tuple[str, int]]:
-    """Each thing, and each note without a thing, with its time on the running clock. A thing's name holds its time."""
+def _list_due_times(shard: Shard) -> Iterator[tuple[str, int]]:
+    """Yield the name and due time of each entry in a shard, and of each note whose file is gone.
+
+    The times are on the trash's `RunningClock`. An entry's due time is part of its name, so its note need not be read.
+    """
     notes = []
-    keys_of_things = set()
-    for found in filter(None, map(NAME.fullmatch, shard.names())):
+    keys_with_files = set()
+    for found in filter(None, map(NAME.fullmatch, shard.list_names())):
         if found["part"] in (None, RESTORED):
             notes.append(found)
         else:
-            keys_of_things.add(found["key"])
-            yield found[0], 0 if found["part"] == PURGING else int(found["part"])
+            keys_with_files.add(found["key"])
+            due_ms = 0 if found["part"] == PURGING else int(found["part"])
+            yield found[0], due_ms
     for found in notes:
-        if found["key"] not in keys_of_things and (note := shard.note(found["key"])) is not None:
-            yield found[0], note.due_ms + (RESTORED_MS if found["part"] else 0)
+        if found["key"] in keys_with_files:
+            continue
+        note = shard.read_note(found["key"])
+        if note is not None:
+            extra_ms = RESTORED_MS if found["part"] else 0
+            yield found[0], note.due_ms + extra_ms

@@ -1,9 +1,10 @@
-"""Tries a root with files of its own, so that what would fail or mislead every cleanup shows before the first one.
+"""Tests a root with temporary probe files, to detect problems that would affect every cleanup before the first runs.
 
-Each try has a random name, so nodes can rehearse side by side. It leaves nothing behind, and never writes to the real
-trash: `config check` may run as another user. A full disk is no problem, since cleanups are what frees it.
+Each probe has a random name, so several nodes can test a root concurrently. A test leaves nothing behind, and never
+writes to the real trash, because `config check` may run as a different user. A full disk does not count as a problem,
+since cleanups are what frees it.
 
-All of this blocks. Must not know: targets, claims.
+All functions block. Must not know: targets, claims.
 """
 
 import contextlib
@@ -15,31 +16,38 @@ from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.privileged import pinned
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.trash import Note, opened_trash, thing_name, trash_problem
+from garbagetruck.cluster.handlers.file.trash import Note, find_trash_problem, opened_trash, trash_entry_name
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, closing, open_directory, rename_no_replace
 
 PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
 _SPELLINGS = (("a", "A"), ("a", "a."), ("\u00e9", "\u00c9"), ("\u00e9", "e\u0301"))
-"""Each pair differs in one respect, because a file system may ignore only that one."""
+"""Pairs of names that some file systems treat as equal.
+
+Each pair differs in only one way (case, trailing dot or Unicode form), since a file system may ignore just that one.
+"""
 _NOTE = Note(
     path="", namespace="", resource="", token=0, trashed_ms=0, until_ms=0, due_ms=0, fingerprint=b"", parents=()
 )
 
 
-def probe_name() -> str:
+def new_probe_name() -> str:
+    """Return a new random name for a temporary probe file."""
     return f"{PROBE_PREFIX}{secrets.token_hex(8)}"
 
 
 def owner_of_new_files(folder: int) -> int | None:
-    """Some storage assigns an owner of its own choice to this user's files. None if that cannot be found out.
+    """Return the user id that owns the files which this process creates in `folder`, or None if that is unknown.
 
-    On a full disk, a file that this user has created earlier tells it.
+    Some file systems assign a different owner than the process's user. If the disk is too full for a probe file, the
+    owner of a file that this user created earlier is used.
     """
-    name = probe_name()
+    name = new_probe_name()
     try:
         return _touch(folder, name).st_uid
     except OSError as error:
-        for earlier in (ID_FILE, HOST_FILE) if error.errno in NO_ROOM else ():
+        if error.errno not in NO_ROOM:
+            return None
+        for earlier in (ID_FILE, HOST_FILE):
             if os.access(earlier, os.W_OK, dir_fd=folder, effective_ids=True, follow_symlinks=False):
                 return os.stat(earlier, dir_fd=folder, follow_symlinks=False).st_uid
         return None
@@ -49,10 +57,13 @@ def owner_of_new_files(folder: int) -> int | None:
 
 
 def spelling_problem(root: str) -> str | None:
-    """Check whether the file system ignores case or Unicode form. Creates temporary files. `root` has no links."""
+    """Return an error message if the root's file system ignores case or Unicode form in names, and otherwise None.
+
+    This creates temporary files. The path `root` must contain no symbolic links.
+    """
     for written, other in _SPELLINGS:
-        name = probe_name()
-        # The disk may be full, and the locale may lack a letter.
+        name = new_probe_name()
+        # Skip this pair if the disk is full, or if the file system encoding cannot represent the name.
         with contextlib.suppress(OSError, UnicodeEncodeError), pinned(root) as folder:
             (folder / (name + written)).touch(exist_ok=False)
             is_found = os.path.lexists(folder / (name + other))
@@ -65,12 +76,18 @@ def spelling_problem(root: str) -> str | None:
     return None
 
 
-def rehearse(real: str, folder: int, owner: int | None, *, with_trash: bool) -> str | None:
-    """Return why cleanups would go wrong in the open root. `owner` is that of its new files."""
-    if problem := spelling_problem(real) or (trash_problem(real, owner) if with_trash else None):
+def run_trial_cleanup(real: str, folder: int, owner: int | None, *, with_trash: bool) -> str | None:
+    """Run a trial cleanup in the open root, and return why real cleanups would fail there, or None.
+
+    `owner` is the user id that owns new files in the root.
+    """
+    problem = spelling_problem(real)
+    if not problem and with_trash:
+        problem = find_trash_problem(real, owner)
+    if problem:
         return problem
-    first = probe_name()
-    second = probe_name()
+    first = new_probe_name()
+    second = new_probe_name()
     try:
         _touch(folder, first)
         if with_trash:
@@ -91,7 +108,10 @@ def rehearse(real: str, folder: int, owner: int | None, *, with_trash: bool) -> 
 
 
 def _trash_and_purge(folder: int, file: str, stage: str, owner: int | None) -> None:
-    """The trash is made in the new folder `stage`, and removed with it."""
+    """Move a probe file to a trash and purge it.
+
+    That trash is created in the new folder `stage`, and removed with it.
+    """
     key = secrets.token_hex(16)
     os.mkdir(stage, 0o700, dir_fd=folder)
     try:
@@ -102,7 +122,7 @@ def _trash_and_purge(folder: int, file: str, stage: str, owner: int | None) -> N
         ):
             with shard.locked():
                 shard.put(key, _NOTE, folder, file.encode())
-            shard.purge(thing_name(key, _NOTE))
+            shard.purge(trash_entry_name(key, _NOTE))
     finally:
         shutil.rmtree(stage, ignore_errors=True, dir_fd=folder)
 

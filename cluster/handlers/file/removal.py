@@ -1,37 +1,41 @@
-"""One attempt at removing one thing: what is done, in which order, under which lock.
+"""Carries out one attempt at removing one file or directory: the steps, their order, and the locking.
 
-It removes exactly the thing that the claim's identity names, or nothing (I1, I5).
+An attempt removes exactly the file or directory whose identity the claim committed, or nothing (I1, I5).
 
-Under the root's lock (fence.py), and with every name taken relative to the folder's descriptor (walk.py):
+A *tombstone* is a reserved name to which the target is renamed, in the same folder, just before it is deleted. The
+name is derived from the idempotency key, so all attempts at one generation use the same name, and nothing else does.
+A *turn* is one uninterrupted period of work in a thread.
 
-1. The token is admitted; a higher one of the same target refuses the attempt. It is admitted even where nothing is
-   left to remove: whoever creates the thing anew after this claim is safe from earlier ones.
-2. A tombstone that an earlier attempt at this generation left behind is finished, if its fingerprint is the one that
-   was noted before it was made. If it is not, something else was caught in the window of step 4: it is put back.
-3. The thing at the name is compared with the identity that the claim committed, and with the token that a writer may
-   have stamped on it (`STAMP`).
-4. It is renamed to the tombstone, which must not exist, and compared again; what is not the same is put back. So
-   whoever replaces the file between comparison and rename, without any lease, does not lose the new one either.
-   On NFS a rename can arrive minutes late, so the thing is also put back if its folder has moved meanwhile.
-5. The tombstone is removed. A directory is emptied outside the lock, and removed under it. Emptying stops
-   after `TURN_S_MAX` with *goes on*, and the next turn or attempt continues at step 2.
-6. Where the operator asks for it, the folders that are empty now are removed, up to the root. Within a kept
-   folder none is: the keep covers them, and no cleanup has named them.
+These steps run under the root's lock (fence.py), with every name relative to the folder's descriptor (walk.py):
 
-With a trash (trash.py), step 4 moves the thing there, and step 5 is left to the purge. Step 2 always looks there, too,
-whatever the option says now: what an earlier attempt moved is still in the trash, and what was restored is kept.
-A restored cluster repeats cleanups under the same key, so an entry that is not about the present thing is set aside.
+1. Record the fencing token, or refuse the attempt if a higher token is recorded for the same target. The token is
+   recorded even if nothing is left to remove, so that a file created after this claim is safe from earlier claims.
+2. If an earlier attempt at this generation left a tombstone, finish deleting it, provided that its fingerprint was
+   recorded before the rename. Otherwise step 4 renamed the wrong file, so rename that file back.
+3. Compare the target with the identity that the claim committed, and check the fencing token that a writer may have
+   stored in its extended attribute `STAMP`.
+4. Rename the target to the tombstone, which must not exist, and compare it again. If it differs, rename it back. So
+   even a program without a lease loses nothing if it replaces the file between the comparison and the rename.
+   On NFS a rename can arrive minutes late, so the target is also renamed back if its folder has moved meanwhile.
+5. Remove the tombstone. A directory is emptied outside the lock, and then removed under it. Emptying stops after
+   `TURN_S_MAX` with the verdict `GOES_ON`, and the next turn or attempt continues at step 2.
+6. If the operator has enabled it, remove the parent folders that are now empty, up to the root. This step is skipped
+   inside a kept folder, because the keep covers its subfolders, and no cleanup has named them.
 
-Deleting needs no room. With a floor of free space, a thing for which the trash has no room takes steps 4 and 5. If the
-tombstone's name has no room, the thing is removed under its own name, and only under the lock. Only a writer without a
-lease can then lose a file, by replacing it between two system calls.
+With a trash (trash.py), step 4 moves the target to the trash, and a later purge does step 5. Step 2 always checks the
+trash too, even if the option has been turned off: a file that an earlier attempt moved is still in the trash, and a
+file that was restored from it must be kept. A cluster that was restored from a backup repeats cleanups under the same
+key, so a trash entry that describes a different file is moved to another key.
 
-The tombstone's name is made of the idempotency key: the same for all attempts at one generation, and for nothing else.
-The blocks of a removed file are freed after the lock is given back, so that a huge one holds nobody up.
-An attempt that has removed a file leaves the lock to the next one of its batch (batch.py). Any other releases it.
+Deleting needs no free space. If a minimum of free space is configured and the trash has no room, steps 4 and 5 run as
+without a trash. If there is no room even for the tombstone's name, the target is removed under its original name, and
+only under the lock. Only a writer without a lease can then lose a file, by replacing it between two system calls.
 
-`may_proceed` is asked before the rename and before each removal. All of this blocks, and runs wherever blocking calls
-may run. Must not know: the event loop, what a claim is.
+The disk blocks of a removed file are freed after the lock is released, so that a huge file delays nobody. An attempt
+that has removed a file passes the lock on to the next attempt of its batch (batch.py). Any other attempt releases it.
+
+`may_proceed` is checked before the rename and before each removal. All functions block, so they must run where blocking
+is allowed. Must not know: the event loop, what a claim is.
 """
 
 import contextlib
@@ -58,10 +62,10 @@ from garbagetruck.cluster.handlers.file.fence import (
 )
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
-from garbagetruck.cluster.handlers.file.permissions import with_advice
+from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
-from garbagetruck.cluster.handlers.file.roots import mount_of, mount_within
-from garbagetruck.cluster.handlers.file.sizes import bytes_of, bytes_within
+from garbagetruck.cluster.handlers.file.roots import find_mount, mount_within
+from garbagetruck.cluster.handlers.file.sizes import freed_file_bytes, measure_folder_bytes
 from garbagetruck.cluster.handlers.file.trash import (
     PURGING,
     RESTORED,
@@ -71,8 +75,8 @@ from garbagetruck.cluster.handlers.file.trash import (
     has_note,
     move,
     opened_trash,
-    thing_name,
-    thing_path,
+    trash_entry_name,
+    trash_entry_path,
 )
 from garbagetruck.cluster.handlers.file.walk import (
     FINGERPRINT_BYTES,
@@ -81,30 +85,33 @@ from garbagetruck.cluster.handlers.file.walk import (
     ForbiddenError,
     StoppedError,
     check_removable,
+    descriptor_path,
     empty_tree,
+    find_subvolume,
     fingerprint,
+    format_mount_error,
     has_moved,
     identity,
-    is_of_file,
+    is_file_identity,
     is_same_after_rename,
     look,
-    mount_refusal,
-    path_of,
     rename_no_replace,
-    subvolume_within,
 )
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep, SizedIdentity
 
 STAMP = "user.garbagetruck.fencing_token"
-"""Extended attribute in which a writer may stamp its lease's token, in decimal digits."""
+"""The extended attribute in which a writer may store its lease's fencing token, in decimal digits."""
 
 TURN_S_MAX = 0.5
-"""How long a directory is emptied before other removals get the thread; at most a quarter of the attempt's time."""
+"""The longest time for which emptying a directory keeps a thread before other removals can use it.
+
+The time is also limited to a quarter of the attempt's remaining time.
+"""
 IN_PLACE_MAX = 100
-"""So many things of a directory are removed under one hold of the lock, while it cannot be renamed."""
+"""The most entries to remove before releasing the lock, when a full disk prevents renaming their directory first."""
 NOT_TRASHED = "the trash had no room"
 REPLACED = "it was replaced while it was being removed"
-_OF_TARGET = frozenset(
+_TARGET_SPECIFIC_ERRNOS = frozenset(
     {
         errno.EACCES,
         errno.EPERM,
@@ -117,8 +124,9 @@ _OF_TARGET = frozenset(
         errno.EXDEV,
     }
 )
+"""The error numbers that may indicate a problem with one target, and not with its whole root or disk."""
 _REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS, errno.EXDEV})
-"""After any other error, a rename on a network file system may have happened."""
+"""The error numbers that prove that a rename did not happen. On a network file system, other errors do not."""
 _NOT_RENAMED = (
     "; the file system cannot rename it: give it the project quota of its folder and of the trash, or make its project "
     "a root of its own; for a folder in a lower layer of overlayfs, mount with redirect_dir=on; or remove it yourself"
@@ -127,35 +135,41 @@ _FREE_SOME = "; the root's lock needs room there, so free 2 MiB on its disk or u
 _REMEDIES = {errno.EXDEV: _NOT_RENAMED} | dict.fromkeys(NO_ROOM, _FREE_SOME)
 _NO_STAMP = frozenset({errno.ENODATA, errno.EOPNOTSUPP})
 _TOKEN_COUNTER_BITS = 40
-"""The bits of a token above these count the cluster's restores (I5)."""
+"""The number of low bits in a fencing token that form its counter.
+
+The higher bits count the cluster's restores (I5).
+"""
 
 
 def observe(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
-    """The identity of the thing at a place, `ABSENT` when there is none. `device` is its root's.
+    """Return the identity of the file or directory at `place`, or `ABSENT` if there is none.
 
-    Raises `ForbiddenError`, `RootChangedError`, `OSError`.
+    `device` is the root's device number. Raises `ForbiddenError`, `RootChangedError` or `OSError`.
     """
     parent = folders.opened(place.parents)
     if parent is None or (status := look(parent, place.name)) is None:
         if folders.fresh:
             return ABSENT
-        folders.forget()
+        folders.clear_cache()
         return observe(place, folders, device, directories=directories)
     check_removable(status, parent, place.name, device, directories=directories)
-    if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # of several names, only the last one has the size
+    if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # Only removing the last hard link frees the space.
         return SizedIdentity(identity(status), status.st_size)
     return identity(status)
 
 
-def is_of_target(error: OSError, place: Place) -> bool:
-    """Whether an error concerns this one thing, and not its whole root or disk. Blocks."""
-    if error.errno not in _OF_TARGET or isinstance(error, FenceUnusableError | UntrustedTrashError):
+def is_target_specific(error: OSError, place: Place) -> bool:
+    """Return True if an error affects only this target, and not its whole root or disk. Blocks."""
+    if error.errno not in _TARGET_SPECIFIC_ERRNOS or isinstance(error, FenceUnusableError | UntrustedTrashError):
         return False
     return os.access(place.root.real, os.W_OK | os.X_OK)
 
 
 class Removal:
-    """One attempt. `remove` may be called again after it raised `FenceBusyError` or answered *goes on*."""
+    """One attempt at removing one file or directory.
+
+    `remove` may be called again after it has raised `FenceBusyError` or returned the verdict `GOES_ON`.
+    """
 
     def __init__(
         self,
@@ -169,7 +183,7 @@ class Removal:
         remove_empty_folders: bool,
         own_changes: OwnChanges | None = None,
     ) -> None:
-        """`device` is that of the place's root."""
+        """Prepare the attempt without touching the target. `device` is the device number of the place's root."""
         self._remove_empty_folders = remove_empty_folders and not call.within_kept
         self.place = place
         self._device = device
@@ -184,167 +198,195 @@ class Removal:
         self._owner = purger.owner
         self._trash_ms = 0 if call.erase else purger.period_ms
         self._until_ms = 0
-        """Until when the thing is in the trash, if it is there."""
+        """When the target will be purged from the trash, or 0 if it is not in the trash."""
         self._deleted_bytes = 0
         self._trashed_bytes: int | None = None
-        """Only a success reports them: after a failure, the next attempt finds the thing in the trash."""
+        """The number of bytes moved to the trash.
+
+        Only a successful result reports them, because after a failure the next attempt finds and counts the trashed
+        target.
+        """
         self._trashed_folder = ""
         self._to_erase = ""
-        """Its name in the trash, if it must not stay there."""
+        """The name of the target's trash entry if this attempt must delete that entry permanently, and otherwise ""."""
         self._bypasses_trash = False
         self._identity = call.identity
-        """The thing's, after this attempt's own changes."""
+        """The identity that the target should have, updated after this attempt's own changes to it."""
         self._is_file = False
         self._removed = False
         self._renamed = False
         self._has_tombstone = False
         self._untouched = True
-        """Whether this attempt has renamed nothing, and has found no tombstone."""
+        """True as long as this attempt has changed nothing, and has found no trace of an earlier attempt's changes."""
         self._progressed = False
-        """Whether this attempt has removed a part of a directory."""
+        """True once this attempt has removed a part of a directory."""
         self._turn_ends_s: float | None = None
-        """The attempt's remaining time at which this turn ends. Set by its first removal: each turn makes progress."""
+        """The value of `call.remaining_s()` at which the current call of `remove` must stop emptying a directory.
+
+        It is None until that call has removed its first entry, so that every call makes progress.
+        """
 
     @property
     def untouched(self) -> bool:
         return self._untouched
 
     def is_short(self) -> bool:
-        """Whether the next turn is expected to take a few calls, and not to empty a directory."""
+        """Return True if the next `remove` should need only a few system calls, because it will not empty a
+        directory.
+        """
         call = self.call
-        expects_no_directory = is_of_file(call.identity) or (call.identity == ABSENT and call.attempt == 1)
+        expects_no_directory = is_file_identity(call.identity) or (call.identity == ABSENT and call.attempt == 1)
         return not self._directories or (expects_no_directory and not self._progressed)
 
     def remove(self, batch: Batch) -> CleanupResult:
-        """Take one turn. Raises `FenceBusyError`, `RootChangedError` and `Keep`; everything else is in the result."""
+        """Remove the target, or as much of a directory as fits into one time slice, and return the result.
+
+        Raises `FenceBusyError`, `RootChangedError` and `Keep`. All other errors are returned as a failed result.
+        """
         self._turn_ends_s = None
         try:
-            self._take_turn(batch)
+            self._run_time_slice(batch)
         except AttemptError as error:
-            return self._with_bytes(error.result(untouched=self._untouched))
+            return self._add_removed_bytes(error.result(untouched=self._untouched))
         except StoppedError:
-            return self.interrupted(STOPPED)
+            return self.interrupted_result(STOPPED)
         except ForbiddenError as error:
-            return self._failed(str(error), retryable=False, of_target=True)
+            return self._failure_result(str(error), retryable=False, of_target=True)
         except PermissionError as error:
-            return self._denied(error)
+            return self._permission_denied_result(error)
         except OSError as error:
-            problem = f"{self.place.target}: {error.strerror or error}{_REMEDIES.get(error.errno or 0, '')}"
-            return self._failed(problem, of_target=is_of_target(error, self.place))
-        return self._succeeded() if self._removed else self._with_bytes(CleanupResult.already_gone())
+            remedy = _REMEDIES.get(error.errno or 0, "")
+            problem = f"{self.place.target}: {error.strerror or error}{remedy}"
+            return self._failure_result(problem, of_target=is_target_specific(error, self.place))
+        if self._removed:
+            return self._success_result()
+        return self._add_removed_bytes(CleanupResult.already_gone())
 
-    def _denied(self, error: PermissionError) -> CleanupResult:
+    def _permission_denied_result(self, error: PermissionError) -> CleanupResult:
         path = Path(self.place.path)
         if self._has_tombstone:
             path = path.with_name(self._tombstone.decode())
-        problem = self._with_remains(f"{self.place.target}: {error.strerror or error}")
-        problem = with_advice(problem, self.place.root.real, str(path))
-        of_target = is_of_target(error, self.place)
-        return self._with_bytes(CleanupResult.failed(problem, of_target=of_target, untouched=self._untouched))
+        problem = self._add_leftover_path(f"{self.place.target}: {error.strerror or error}")
+        problem = add_permission_advice(problem, self.place.root.real, str(path))
+        of_target = is_target_specific(error, self.place)
+        return self._add_removed_bytes(CleanupResult.failed(problem, of_target=of_target, untouched=self._untouched))
 
-    def _succeeded(self) -> CleanupResult:
+    def _success_result(self) -> CleanupResult:
         if self._until_ms:
             return CleanupResult.trashed(self._until_ms / 1_000, removed_bytes=self._trashed_bytes)
         if self._bypasses_trash:
             self._purger.lost.append((BYPASSED, self.place.path))
-        return CleanupResult.done(removed_bytes=self._deleted_bytes, because=NOT_TRASHED * self._bypasses_trash)
+            return CleanupResult.done(removed_bytes=self._deleted_bytes, because=NOT_TRASHED)
+        return CleanupResult.done(removed_bytes=self._deleted_bytes)
 
-    def _with_bytes(self, result: CleanupResult) -> CleanupResult:
+    def _add_removed_bytes(self, result: CleanupResult) -> CleanupResult:
         return result if self._untouched else replace(result, removed_bytes=self._deleted_bytes)
 
-    def interrupted(self, reason: str) -> CleanupResult:
-        """The result of an attempt that cannot continue now: a failure only if it has removed nothing."""
+    def interrupted_result(self, reason: str) -> CleanupResult:
+        """Return the result for an attempt that has to stop early. It is a failure only if nothing was removed."""
         if self._removed and self._renamed and not self._has_tombstone:
-            return self._succeeded()
+            return self._success_result()
         if self._progressed:
-            return self._with_bytes(CleanupResult.goes_on(self._with_remains("a part of the directory is removed")))
-        return self._failed(reason)
+            return self._add_removed_bytes(
+                CleanupResult.goes_on(self._add_leftover_path("a part of the directory is removed"))
+            )
+        return self._failure_result(reason)
 
-    def _failed(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
-        problem = self._with_remains(problem)
+    def _failure_result(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
+        problem = self._add_leftover_path(problem)
         result = CleanupResult.failed(problem, retryable=retryable, of_target=of_target, untouched=self._untouched)
-        return self._with_bytes(result)
+        return self._add_removed_bytes(result)
 
-    def _with_remains(self, text: str) -> str:
-        """Add the path of the remains. It comes first, since long errors are cut."""
+    def _add_leftover_path(self, text: str) -> str:
+        """Prefix `text` with the path of the renamed, partly deleted target, if there is one.
+
+        The path comes first because long errors are truncated.
+        """
         if not self._has_tombstone:
             return text
         tombstone = Path(self._path).with_name(self._tombstone.decode())
         return f"what is left is at {tombstone}; {text}"
 
-    def _take_turn(self, batch: Batch) -> None:
+    def _run_time_slice(self, batch: Batch) -> None:
+        """Remove the target and then its empty parent folders, and measure a directory that was moved to the trash."""
         try:
             if self.call.identity == ABSENT:
-                batch.forget()  # only a fresh folder can tell that nothing is there
-            self._remove(batch)
+                batch.reset()  # A cached folder may have moved, so it cannot prove that the target is absent.
+            self._remove_target(batch)
             if not self._removed and not batch.folders.fresh:
-                batch.forget()
-                self._remove(batch)
+                batch.reset()
+                self._remove_target(batch)
         finally:
             if self._remove_empty_folders or not (self._removed and self._is_file):
-                # NFS, whose devices have the major number 0, keeps an open file in its folder as `.nfs…`.
-                batch.release(free_now=self._remove_empty_folders and os.major(self._device) == 0)
-        # An earlier attempt may have been interrupted between the thing and its folders.
+                # NFS (major device number 0) keeps a deleted but open file as `.nfs…`, so its folder is not empty.
+                batch.unlock(free_now=self._remove_empty_folders and os.major(self._device) == 0)
+        # An earlier attempt may have been interrupted after removing the target, but before removing its parents.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
             self._remove_parents(batch.folders)
         if self._trashed_folder:
-            self._start_turn()
-            self._trashed_bytes = bytes_within(self._trashed_folder, self._has_turn)
+            self._start_time_slice()
+            self._trashed_bytes = measure_folder_bytes(self._trashed_folder, self._may_continue)
 
-    def _remove(self, batch: Batch) -> None:
-        parent = batch.opened(self.place.parents)
+    def _remove_target(self, batch: Batch) -> None:
+        parent = batch.open_folder(self.place.parents)
         if parent is None:
             table = batch.lock(self._fence)
             table.admit(self.place.target, self.call.fencing_token)
             self._is_in_trash(batch, None, table)
         else:
-            # If a file was observed, a directory in its place fails the comparison.
-            if self._directories and not is_of_file(self.call.identity):
-                batch.release()
+            # A claim for a file needs no mount check, since a directory in its place fails the identity comparison.
+            if self._directories and not is_file_identity(self.call.identity):
+                batch.unlock()
                 self._check_mounts(parent)
-            while (inode := self._step(batch, parent)) is not None:
-                batch.release()
+            while (inode := self._run_locked_steps(batch, parent)) is not None:
+                batch.unlock()
                 root = self.place.root.real
-                empty_tree(parent, self._tombstone, inode, self._device, self._has_turn, self._note_progress, root)
+                empty_tree(
+                    parent, self._tombstone, inode, self._device, self._may_continue, self._record_progress, root
+                )
         if self._to_erase:
-            batch.release()
-            self._erase(batch.folders.root())
-            if self.call.erase and self.call.identity != ABSENT:  # the path has been written again
-                self._remove(batch)
+            batch.unlock()
+            self._erase_from_trash(batch.folders.root())
+            if self.call.erase and self.call.identity != ABSENT:  # A new file has been written at the path since.
+                self._remove_target(batch)
 
-    def _has_turn(self) -> bool:
-        return self.call.may_proceed() and (self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s)
+    def _may_continue(self) -> bool:
+        """Return True if the attempt may proceed and its current time slice has not ended."""
+        if not self.call.may_proceed():
+            return False
+        return self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s
 
-    def _start_turn(self) -> None:
+    def _start_time_slice(self) -> None:
         remaining_s = self.call.remaining_s()
         self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
 
-    def _note_progress(self, removed: os.stat_result) -> None:
-        self._deleted_bytes += bytes_of(removed)
+    def _record_progress(self, removed: os.stat_result) -> None:
+        self._deleted_bytes += freed_file_bytes(removed)
         if self._turn_ends_s is None:
-            self._start_turn()
+            self._start_time_slice()
             self._progressed = True
 
     def _check_mounts(self, parent: int) -> None:
-        """Refuse a directory that holds a mount point or a subvolume before anything of it is gone.
+        """Raise `ForbiddenError` if the target directory contains a mount point or a subvolume, before deleting any of
+        it.
 
-        The search for subvolumes gets half of the attempt's time, so that a directory of any size is removed.
+        The search for subvolumes is limited to half of the attempt's time, so that even a huge directory gets removed.
         """
         status = look(parent, self.place.name)
         if status is None or not stat.S_ISDIR(status.st_mode):
             return
         point = mount_within(self._path)
         until_s = self.call.remaining_s() / 2
-        if not point and os.major(self._device) == 0 and mount_of(self._path, self._device)[1] == "btrfs":
-            point = subvolume_within(self._path, self._device, lambda: self.call.remaining_s() > until_s)
+        if not point and os.major(self._device) == 0 and find_mount(self._path, self._device)[1] == "btrfs":
+            point = find_subvolume(self._path, self._device, lambda: self.call.remaining_s() > until_s)
         if point:
-            raise ForbiddenError(mount_refusal(os.fsencode(point)))
+            raise ForbiddenError(format_mount_error(os.fsencode(point)))
 
     def _remove_parents(self, folders: Folders) -> None:
-        """Remove the empty folders above the target. Stop without an error at the first that cannot be removed.
+        """Remove the empty folders above the target. Stop without an error at the first one that cannot be removed.
 
-        No resource owns one of them during this claim, since targets do not overlap. The lock and the token keep an
-        overtaken attempt from removing a folder that was leased since.
+        No resource owns any of these folders during this claim, since targets do not overlap. The lock and the fencing
+        token keep an outdated attempt from removing a folder that has been leased since.
         """
         parents = self.place.parents
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
@@ -356,17 +398,18 @@ class Removal:
                     with contextlib.suppress(FileNotFoundError):
                         os.rmdir(parents[depth], dir_fd=above)
 
-    def _step(self, batch: Batch, parent: int) -> int | None:
-        """Do the steps that need the lock. Return the inode of the directory to empty next, or None when finished.
+    def _run_locked_steps(self, batch: Batch, parent: int) -> int | None:
+        """Run the steps that need the lock. Return the inode of the directory to empty next, or None when finished.
 
-        A folder that is not `fresh` may have moved. A file in it is then left alone: it may be in use at its new path.
+        A cached folder may have been moved. Its file is then left alone, because the file may be in use at its new
+        path.
         """
         table = batch.lock(self._fence)
         noted = table.admit(self.place.target, self.call.fencing_token)
         if (left := look(parent, self._tombstone)) is not None:
             self._untouched = False
             table.store()
-            if (inode := self._finish(parent, left, table, noted)) is not None:
+            if (inode := self._finish_earlier_attempt(parent, left, table, noted)) is not None:
                 return inode
         if self._renamed or self._is_in_trash(batch, parent, table):
             return None
@@ -377,117 +420,144 @@ class Removal:
         except FileNotFoundError:
             return None
         batch.close_later(descriptor)
-        if not batch.folders.fresh and (path_of(descriptor) != self._path or self._has_moved(parent)):
-            return None
+        if not batch.folders.fresh and (
+            descriptor_path(descriptor) != self._path or self._has_folder_moved_on_nfs(parent)
+        ):
+            return None  # The cached folder has moved. The caller retries with a reopened folder.
         status = os.fstat(descriptor)
-        inode = self._take(batch, parent, descriptor, status, table, noted)
+        inode = self._verify_and_remove(batch, parent, descriptor, status, table, noted)
         if self._is_file and status.st_nlink > 1:
             with contextlib.suppress(OSError):
                 self._own_changes.record(status, os.fstat(descriptor))
         return inode
 
-    def _has_moved(self, parent: int) -> bool:
+    def _has_folder_moved_on_nfs(self, parent: int) -> bool:
         return self._is_nfs and has_moved(parent, Path(self._path).parent)
 
-    def _take(
+    def _verify_and_remove(
         self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable, noted: bytes | None
     ) -> int | None:
-        """Compare, rename, compare, and remove what the descriptor was opened on."""
+        """Verify the open target, then move it to the trash, or rename it to its tombstone, verify again and delete it.
+
+        Returns the inode of a directory that has to be emptied first, and otherwise None.
+        """
         call = self.call
         name = self.place.name
         check_removable(status, parent, name, self._device, directories=self._directories)
-        if identity(status) != self._identity and not self._own_changes.explain(call.identity, status):
+        if identity(status) != self._identity and not self._own_changes.are_only_changes_since(call.identity, status):
             raise changed(call.identity, identity(status))
-        _check_stamp(descriptor, call.fencing_token)
+        _check_token_attribute(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
         self._is_file = not stat.S_ISDIR(status.st_mode)
-        is_partial = not self._is_file and noted in (self._partial_mark(), self._partial_mark(status))
-        if is_partial:  # the trash must not take it for whole
+        is_partial = not self._is_file and noted in (self._partial_deletion_mark(), self._partial_deletion_mark(status))
+        if is_partial:  # A partly deleted directory must not go to the trash, where it would appear complete.
             self._untouched = False
         elif self._trash_ms:
             table.store()
             if self._move_to_trash(batch, parent, status):
                 return None
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
-        table.note(self.place.target, self._partial_mark(status) if is_partial else fingerprint(status))
+        mark = self._partial_deletion_mark(status) if is_partial else fingerprint(status)
+        table.note(self.place.target, mark)
         try:
             rename_no_replace(parent, name, self._tombstone)
         except OSError as error:
             if error.errno in NO_ROOM:
                 self._remove_in_place(parent, descriptor, status, table)
                 return None
-            self._untouched &= error.errno in _REFUSALS
+            if error.errno not in _REFUSALS:
+                self._untouched = False
             raise
         self._renamed = True
         self._untouched = False
         moved = look(parent, self._tombstone)
         if moved is None:
-            self._removed = True  # it was there, and this attempt took its name
-            self._deleted_bytes += bytes_of(status)
+            self._removed = True  # This attempt renamed the target, so it counts as this attempt's removal.
+            self._deleted_bytes += freed_file_bytes(status)
             return None
-        if not is_same_after_rename(status, moved) or self._has_moved(parent):
-            self._put_back(parent, REPLACED)
+        if not is_same_after_rename(status, moved) or self._has_folder_moved_on_nfs(parent):
+            self._undo_rename(parent, REPLACED)
         if self._is_nfs and self._is_file and status.st_nlink == 1:
-            batch.close_last()  # an open file would stay as `.nfs…`, and for ever if this machine died
-        return self._dispose(parent, moved)
+            batch.close_last()  # NFS would keep an open file as `.nfs…`, permanently if this machine then died.
+        return self._delete_renamed_target(parent, moved)
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
-        """Remove the thing under its own name. After `IN_PLACE_MAX` things, the next turn tries the rename again."""
+        """Remove the target without renaming it first, because the disk has no room for the rename.
+
+        For a directory, this stops after `IN_PLACE_MAX` entries, and the next call of `remove` tries the rename again.
+        """
         name = self.place.name
         left = IN_PLACE_MAX
 
-        def note_progress(removed: os.stat_result) -> None:
+        def record_progress(removed: os.stat_result) -> None:
             nonlocal left
             left -= 1
-            self._note_progress(removed)
+            self._record_progress(removed)
+
+        def should_continue() -> bool:
+            return left > 0 and self._may_continue()
 
         found = look(parent, name)
-        if found is None or not is_same_after_rename(status, found) or self._has_moved(parent):
+        if found is None or not is_same_after_rename(status, found) or self._has_folder_moved_on_nfs(parent):
             raise AttemptError(REPLACED, of_target=True)
         if not self.call.may_proceed():
             raise StoppedError
         self._untouched = False
         if self._is_file:
             os.unlink(name, dir_fd=parent)
-            self._deleted_bytes += bytes_of(status)
+            self._deleted_bytes += freed_file_bytes(status)
         else:
-            table.note(self.place.target, self._partial_mark())
+            table.note(self.place.target, self._partial_deletion_mark())
             try:
-                goes_on, root = lambda: left > 0 and self._has_turn(), self.place.root.real
-                empty_tree(parent, name, status.st_ino, self._device, goes_on, note_progress, root)
+                root = self.place.root.real
+                empty_tree(parent, name, status.st_ino, self._device, should_continue, record_progress, root)
             finally:
                 self._identity = identity(os.fstat(descriptor))
             if not self.call.may_proceed():
                 raise StoppedError
             os.rmdir(name, dir_fd=parent)
-            table.note(self.place.target, fingerprint(status))  # a restored cluster may repeat this for a new folder
-        self._removed = self._renamed = True
+            # Clear the partial mark, because a cluster restored from a backup may repeat this cleanup for a new folder.
+            table.note(self.place.target, fingerprint(status))
+        self._removed = True
+        self._renamed = True
 
-    def _partial_mark(self, status: os.stat_result | None = None) -> bytes:
-        """Is noted in place of the fingerprint once this cleanup may have deleted a part of a directory.
+    def _partial_deletion_mark(self, status: os.stat_result | None = None) -> bytes:
+        """Return the value to record instead of a fingerprint once this cleanup may have deleted part of a directory.
 
-        Only the mark for a rename has a `status`. The other also fits a copy, whose inodes differ: the root may move.
+        Pass `status` only before a rename, to tie the value to that directory. Without `status`, the value also matches
+        a copy of the directory, whose inodes differ. That matters when the root is moved to another disk.
         """
-        noted = self._tombstone + (b"" if status is None else fingerprint(status))
-        return hashlib.blake2b(noted, digest_size=FINGERPRINT_BYTES).digest()
+        suffix = b"" if status is None else fingerprint(status)
+        return hashlib.blake2b(self._tombstone + suffix, digest_size=FINGERPRINT_BYTES).digest()
 
-    def _finish(self, parent: int, left: os.stat_result, table: FenceTable, noted: bytes | None) -> int | None:
-        """Finish what an earlier attempt has renamed."""
-        if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_mark(left)):
+    def _finish_earlier_attempt(
+        self, parent: int, left: os.stat_result, table: FenceTable, noted: bytes | None
+    ) -> int | None:
+        """Delete the tombstone that an earlier attempt left behind, or rename it back if it is not the recorded target.
+
+        Returns the inode of a directory that has to be emptied first, and otherwise None.
+        """
+        if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_deletion_mark(left)):
             if stat.S_ISDIR(left.st_mode) and look(parent, self.place.name) is None:
-                table.note(self.place.target, self._partial_mark())  # it may be a copy of the remains
-            self._put_back(parent, "an interrupted attempt had renamed something else")
+                table.note(
+                    self.place.target, self._partial_deletion_mark()
+                )  # It may be a copy of the partly deleted directory.
+            self._undo_rename(parent, "an interrupted attempt had renamed something else")
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
-        return self._dispose(parent, left)
+        return self._delete_renamed_target(parent, left)
 
-    def _dispose(self, parent: int, status: os.stat_result) -> int | None:
+    def _delete_renamed_target(self, parent: int, status: os.stat_result) -> int | None:
+        """Delete the renamed target.
+
+        If it is a non-empty directory, return its inode so that the caller can empty it.
+        """
         self._has_tombstone = True
         if not self.call.may_proceed():
             raise StoppedError
         if not stat.S_ISDIR(status.st_mode):
             os.unlink(self._tombstone, dir_fd=parent)
-            self._deleted_bytes += bytes_of(status)
+            self._deleted_bytes += freed_file_bytes(status)
             self._removed = True
             self._has_tombstone = False
             return None
@@ -501,8 +571,11 @@ class Removal:
         self._has_tombstone = False
         return None
 
-    def _put_back(self, parent: int, reason: str) -> None:
-        """Undo the rename of something that must not be removed. Always raises."""
+    def _undo_rename(self, parent: int, reason: str) -> None:
+        """Rename the tombstone back to its original name, because it must not be removed.
+
+        Always raises `AttemptError`.
+        """
         try:
             rename_no_replace(parent, self._tombstone, self.place.name)
         except FileExistsError:
@@ -513,25 +586,31 @@ class Removal:
     # -- the trash --------------------------------------------------------------------------------------------
 
     def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> bool:
-        """Move the thing, and compare again. False if the trash has no room, and a floor lets it give way.
+        """Move the target to the trash, verify that the right file was moved, and return True.
 
-        The refusal counts as being below the floor: the disk's figures show no quota, and may be better a moment later.
+        Returns False if the trash has no room and a minimum of free space is configured, so the caller deletes the
+        target instead. A failed move counts as being below that minimum, because the disk's statistics do not show
+        quotas, and may look better a moment later.
         """
         key = self.call.idempotency_key
         note = None
         try:
-            trash = batch.trash(self._owner)
+            trash = batch.open_trash(self._owner)
             with trash.shard(key, create=True) as shard, shard.locked():
                 if not self.call.may_proceed():
                     raise StoppedError
-                note = self._note(parent, status, self._purger.clock.now_ms(trash))
+                note = self._build_trash_note(parent, status, self._purger.clock.now_ms(trash))
                 moved = shard.put(key, note, parent, self.place.name)
                 self._renamed = True
                 self._untouched = False
-                if moved is not None and (not is_same_after_rename(status, moved) or self._has_moved(parent)):
-                    self._take_back(shard, note, parent, REPLACED)
+                if moved is not None and (
+                    not is_same_after_rename(status, moved) or self._has_folder_moved_on_nfs(parent)
+                ):
+                    self._undo_move_to_trash(shard, note, parent, REPLACED)
         except OSError as error:
-            self._untouched &= note is None or error.errno in _REFUSALS | NO_ROOM
+            may_have_moved = note is not None and error.errno not in _REFUSALS | NO_ROOM
+            if may_have_moved:
+                self._untouched = False
             if self._renamed or isinstance(error, UntrustedTrashError):
                 raise
             if error.errno == errno.ENOENT and note is None:
@@ -539,29 +618,38 @@ class Removal:
             if error.errno not in NO_ROOM:
                 raise OSError(error.errno, f"it cannot be moved to the trash: {error.strerror}") from error
             if self._purger.floor is None:
-                raise AttemptError(f"it cannot be moved to the trash: {error.strerror}; {self._advice()}") from error
+                raise AttemptError(
+                    f"it cannot be moved to the trash: {error.strerror}; {self._advise_on_full_trash()}"
+                ) from error
             return False
-        self._note_trashed(note, status)
+        self._record_trashed(note, status)
         return True
 
-    def _advice(self) -> str:
-        """For a trash without room and without a floor."""
+    def _advise_on_full_trash(self) -> str:
+        """Return the advice for a trash that has no room while no minimum of free space is configured."""
         purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
         free = f"run `{purge}` (or a shorter time)" if self._purger.space.trash_entries else "free some space"
         floor = 'set `free_space_min = "5%"` (for a worker, `--free-space-min 5%`)'
         return f"{floor}, so that things are deleted for good while there is no room; or {free}"
 
-    def _note_trashed(self, note: Note, status: os.stat_result) -> None:
-        self._removed, self._until_ms = True, note.until_ms
-        if stat.S_ISDIR(status.st_mode):  # it is measured after the lock is released
-            self._trashed_folder = thing_path(self.place.root.real, thing_name(self.call.idempotency_key, note))
+    def _record_trashed(self, note: Note, status: os.stat_result) -> None:
+        self._removed = True
+        self._until_ms = note.until_ms
+        if stat.S_ISDIR(status.st_mode):  # A directory is measured later, after the lock is released.
+            self._trashed_folder = trash_entry_path(
+                self.place.root.real, trash_entry_name(self.call.idempotency_key, note)
+            )
         else:
-            self._trashed_bytes = bytes_of(status)
+            self._trashed_bytes = freed_file_bytes(status)
 
-    def _note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
+    def _build_trash_note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
+        """Build the metadata that is stored in the trash with the target. `running_ms` is the time on the trash's
+        clock.
+        """
         call = self.call
         now_ms = wall_ms()
-        above = [os.stat("../" * up + ".", dir_fd=parent) for up in reversed(range(len(self.place.parents)))]
+        levels_up = reversed(range(len(self.place.parents)))
+        above = [os.stat("../" * up + ".", dir_fd=parent) for up in levels_up]
         return Note(
             path=self.place.path,
             namespace=call.namespace,
@@ -575,63 +663,72 @@ class Removal:
         )
 
     def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
-        """Whether an earlier attempt moved the thing to the trash. Raises `Keep` if it has been restored since."""
+        """Return True if an earlier attempt moved the target to the trash. Raises `Keep` if it has been restored since.
+
+        If the target is in the trash, this also updates the attempt's state to report or to erase the trash entry.
+        """
         key = self.call.idempotency_key
         folders = batch.folders
         if not batch.has_trash() or not has_note(folders.root(), key, self._owner):
             return False
         if not folders.fresh:
-            return True  # `remove` comes again with a fresh folder, into which a wrong thing can be put back
+            # The caller retries with a reopened folder. A wrongly trashed file must not be restored into a cached one.
+            return True
         table.store()
         with opened_trash(folders.root(), owner=self._owner) as trash, trash.shard(key) as shard, shard.locked():
-            note = shard.note(key)
+            note = shard.read_note(key)
             if note is not None and self._is_of_earlier_life(shard, note, parent):
-                shard.set_aside(key, note)
+                shard.move_to_random_key(key, note)
                 return False
-            if note is not None and (found := shard.look(thing_name(key, note))) is not None:
+            if note is not None and (found := shard.lstat(trash_entry_name(key, note))) is not None:
                 self._untouched = False
                 if parent is not None and fingerprint(found) != note.fingerprint:
-                    self._take_back(shard, note, parent, "an interrupted attempt had moved something else")
+                    self._undo_move_to_trash(shard, note, parent, "an interrupted attempt had moved something else")
                 if self.call.erase:
-                    self._to_erase = thing_name(key, note)
+                    self._to_erase = trash_entry_name(key, note)
                 else:
-                    self._note_trashed(note, found)
-            elif shard.look(f"{key}.{PURGING}") is not None:
-                self._untouched, self._to_erase = False, f"{key}.{PURGING}"
-            elif shard.look(f"{key}.{RESTORED}") is not None:
+                    self._record_trashed(note, found)
+            elif shard.lstat(f"{key}.{PURGING}") is not None:
+                self._untouched = False
+                self._to_erase = f"{key}.{PURGING}"
+            elif shard.lstat(f"{key}.{RESTORED}") is not None:
                 raise Keep("it was restored from the trash")
             else:
                 return False
         return True
 
     def _is_of_earlier_life(self, shard: Shard, note: Note, parent: int | None) -> bool:
-        """Whether a note with this cleanup's key is from before a restore of the cluster, and about another thing."""
+        """Return True if the trash note under this cleanup's key describes a different file than the current target.
+
+        This happens when a cluster is restored from a backup, and then uses an idempotency key a second time.
+        """
         call = self.call
         if note.path != self.place.path:
             return True
-        if call.attempt > 1 and note.token >> _TOKEN_COUNTER_BITS == call.fencing_token >> _TOKEN_COUNTER_BITS:
+        is_same_incarnation = note.token >> _TOKEN_COUNTER_BITS == call.fencing_token >> _TOKEN_COUNTER_BITS
+        if call.attempt > 1 and is_same_incarnation:
             return False
         present = None if parent is None else look(parent, self.place.name)
-        was_restored = shard.look(f"{call.idempotency_key}.{RESTORED}") is not None
+        was_restored = shard.lstat(f"{call.idempotency_key}.{RESTORED}") is not None
         if present is None:
-            return was_restored and shard.look(thing_name(call.idempotency_key, note)) is None
+            return was_restored and shard.lstat(trash_entry_name(call.idempotency_key, note)) is None
         return not was_restored or fingerprint(present) != note.fingerprint
 
-    def _erase(self, root: int) -> None:
+    def _erase_from_trash(self, root: int) -> None:
         name = self._to_erase
         self._to_erase = ""
         if not self.call.may_proceed():
             raise StoppedError
         with opened_trash(root, owner=self._owner) as trash, trash.shard(name) as shard:
-            if not shard.purge(name, self._has_turn, self._note_progress):
+            if not shard.purge(name, self._may_continue, self._record_progress):
                 raise AttemptError("it has just been restored from the trash, or purged", of_target=True)
         self._removed = True
 
-    def _take_back(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
-        """Undo the move of something that must not be removed."""
+    def _undo_move_to_trash(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
+        """Move a file that must not be removed from the trash back to its path. Always raises `AttemptError`."""
         key = self.call.idempotency_key
         try:
-            move(shard.descriptor, thing_name(key, note).encode(), parent, self.place.name, by_link=True)
+            move(shard.descriptor, trash_entry_name(key, note).encode(), parent, self.place.name, by_link=True)
         except FileExistsError:
             message = f"{reason}; its name is taken again, so it was left in the trash: restore it before it is purged"
             raise AttemptError(message, retryable=False, of_target=True) from None
@@ -639,14 +736,17 @@ class Removal:
         raise AttemptError(f"{reason}; it was put back", of_target=True)
 
 
-def _check_stamp(descriptor: int, token: int) -> None:
-    """Refuse a thing that a writer stamped with a token that is not lower than the claim's."""
-    # A descriptor opened with O_PATH takes no fgetxattr; its name under /proc leads to the same thing.
+def _check_token_attribute(descriptor: int, token: int) -> None:
+    """Raise `AttemptError` if the file's `STAMP` attribute holds a fencing token at least as high as the claim's.
+
+    An attribute that is unreadable or malformed also raises.
+    """
+    # `fgetxattr` does not accept an O_PATH descriptor, but the descriptor's path under /proc reaches the same file.
     path = f"/proc/self/fd/{descriptor}"
     try:
         stamp = getxattr(path, STAMP)
     except PermissionError as error:
-        if STAMP not in _attributes(path):
+        if STAMP not in _list_attributes(path):
             return
         message = f"its attribute {STAMP} cannot be read; give the node's user permission to read it"
         raise AttemptError(message, of_target=True) from error
@@ -661,8 +761,8 @@ def _check_stamp(descriptor: int, token: int) -> None:
         raise AttemptError(f"it bears token {int(stamp)}, which is not lower than the claim's {token}", of_target=True)
 
 
-def _attributes(path: str) -> list[str]:
-    """The names of its extended attributes. Unlike their values, they need no permission to read the thing."""
+def _list_attributes(path: str) -> list[str]:
+    """Return the names of a file's extended attributes. Unlike reading their values, this needs no read permission."""
     try:
         return listxattr(path)
     except OSError as error:

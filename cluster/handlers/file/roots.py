@@ -1,12 +1,13 @@
-"""Resolves a root's path to a folder, and checks that cleanups there are safe. Each problem comes with a remedy.
+"""Resolves a root's path to a folder, and checks that it is safe to delete there. Each problem comes with a remedy.
 
 A folder is refused as a root if:
 
-- its disk is not mounted, or it has lost its marker: every file would seem already gone;
-- its file system caches missing names: a new file could seem already gone;
-- it accepts two spellings of one name: a file would have two targets, and could be deleted while in use;
-- a worker or another cluster cleans it, or a folder above or below it: likewise;
-- a trial cleanup fails there (rehearsal.py).
+- its disk is not mounted, or it has lost its marker file, because every file would then seem to be already gone;
+- its file system caches failed lookups, because a new file could then seem to be already gone;
+- its file system accepts two spellings of one name, because a file would then have two targets, and could be deleted
+  under one while it is leased under the other;
+- a worker or another cluster cleans the folder, or one above or below it, which has the same effect;
+- a trial cleanup fails there (see rehearsal.py).
 
 Must not know: targets, claims.
 """
@@ -32,17 +33,22 @@ from garbagetruck.base.reasons import WarningReason, with_reason
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
-    cluster_at,
-    conflict,
     digest_of,
+    find_cluster_conflict,
+    format_overlap_error,
     hosts_above,
     marks_below,
-    other_cluster,
-    show_cluster,
-    upwards,
+    path_and_ancestors,
+    read_cluster_file,
+    touch_cluster_file,
 )
 from garbagetruck.cluster.handlers.file.paths import Root
-from garbagetruck.cluster.handlers.file.rehearsal import PROBE_PREFIX, owner_of_new_files, probe_name, rehearse
+from garbagetruck.cluster.handlers.file.rehearsal import (
+    PROBE_PREFIX,
+    new_probe_name,
+    owner_of_new_files,
+    run_trial_cleanup,
+)
 from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem as spelling_problem  # noqa: PLC0414 - released
 from garbagetruck.cluster.handlers.file.walk import (
     RootChangedError,
@@ -55,15 +61,27 @@ from garbagetruck.cluster.handlers.file.walk import (
 
 FSTAB = "/etc/fstab"
 SEEN_FOLDER = "roots"
-"""In a node's data folder: one file for each root in which the node has seen the marker. It holds the root's id."""
+"""The subfolder of a node's data folder that records the roots in which the node has seen a marker file.
+
+It contains one file per root, which holds that root's id.
+"""
 _ID_FORM = re.compile(r"[0-9a-f]{32}")
 _ID_BYTES_MAX = 64
 MOVED = "moved"
-"""An operator writes this in place of an old copy's id. Running nodes would put a removed id or marker back."""
+"""The text with which an operator replaces the id in the old copy of a moved root, to disable that copy.
+
+Deleting the id file or the marker would not work, because running nodes would write it again.
+"""
 WAIT_FOR_ID_S = 10.0
-"""How long a node that is new to a marked root leaves it to the others to put a missing id back."""
+"""How long a node waits before it generates an id for a root that has a marker but no id, and is new to the node.
+
+The wait gives the other nodes time to write the root's previous id back.
+"""
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
-"""The kernel shows `positive` as `pos`, and the default, `all`, not at all."""
+"""The NFS mount options that disable the caching of failed lookups.
+
+The kernel shows `positive` as `pos`, and does not show the default, `all`.
+"""
 _UNSAFE_OPTIONS = {
     **dict.fromkeys(
         ("local_lock=all", "local_lock=flock"), "`nolock` or `local_lock`, so its lock stops no other node"
@@ -71,7 +89,7 @@ _UNSAFE_OPTIONS = {
     **dict.fromkeys(("soft", "softerr"), "`soft` or `softerr`, so a deletion may take effect after it has failed"),
     "nocto": "`nocto`, so a node may not see what the others write",
 }
-"""Of NFS. They do harm only together with another fault, so they get a warning."""
+"""Risky NFS mount options, with their explanations. They only cause a warning, since harm needs a second fault."""
 NO_LOCKS = (
     "the kernel has no OFD locks, so a cleanup cannot see that a stopped program still uses a file, and cannot lock out"
     " nodes that mount this disk over NFS; use Linux 3.15 or newer, or update the sandbox, such as gVisor"
@@ -79,77 +97,95 @@ NO_LOCKS = (
 
 
 class Markers:
-    """Distinguishes a root from the bare mount point at its path. Methods block, and run on any thread.
+    """Manages the marker and id files that distinguish a real root from an empty mount point at the same path.
 
-    Every node, leader or not, puts an empty marker file into each root and records that in its data folder. From then
-    on a folder at that real path without the marker is not the root. The marker's name holds a digest of the path, so
-    another root's disk does not pass either.
+    Every node, leader or not, creates an empty marker file in each root, and records this in its data folder. From then
+    on, a folder at that real path without the marker is refused. The marker's name contains a digest of the path, so
+    the disk of a different root is refused too.
 
-    The root's id tells whether all nodes see the same folder. It is random, and moves with the folder. A marker without
-    an id says that an operator has vouched for the folder, so it gets the id that this node last saw at its path.
+    The root's id shows whether all nodes see the same folder. It is random, and moves with the folder. A marker without
+    an id means that an operator has confirmed the folder, so the folder gets the id that this node last saw at its
+    path.
+
+    Methods block, and may run on any thread.
     """
 
     ID_NAME = ID_FILE
 
     def __init__(self, data_dir: Path | None = None, *, joined: bool = False, cluster_id: str = "") -> None:
-        """Without `data_dir` it remembers until the process ends. `joined`: other nodes had the roots first."""
+        """Record the known roots in `data_dir`, or only in memory if it is None.
+
+        `joined` is True if this node joined an existing cluster, so other nodes should already have marked the roots.
+        """
         self.cluster_id = cluster_id
-        """Names the roots' lock. Empty while it is not known."""
+        """The cluster's id, from which the name of each root's lock file is derived. Empty until it is known."""
         self.owners: tuple[int, ...] = ()
-        """The users whose lock is trusted. Empty: any."""
+        """The user ids that may own a root's lock file. If this is empty, any owner is trusted."""
         self.rivals: dict[str, str | None] = {}
-        """The latest answer of `rival`, by the root's real path."""
+        """The latest result of `find_rival_cluster` for each root, by the root's real path."""
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
         self._seen: dict[str, str] = {}
-        """The latest id, by the digest of the root's path. Empty if none is known."""
+        """The last id seen in each root, or "" if none is known, by the digest of the root's path."""
         self._waits_until_s: dict[str, float] = {}
 
     def resolve(self, configured: str) -> str:
         return os.path.realpath(configured)
 
     def is_marked(self, real: str, folder: int) -> bool:
-        """Whether the open `folder` has the marker of the root at the path `real`. Raises `OSError`."""
+        """Return True if the open `folder` contains the marker file of the root at the path `real`.
+
+        Raises `OSError`.
+        """
         return look(folder, f"{MARKER_PREFIX}{digest_of(real)}".encode(), refresh=False) is not None
 
-    def problem(self, real: str, folder: int) -> str | None:
-        """Why the open `folder` cannot be taken for the root at the path `real`. Changes nothing. Raises `OSError`."""
+    def find_problem(self, real: str, folder: int) -> str | None:
+        """Return why the open `folder` cannot be used as the root at the path `real`, or None if it can.
+
+        This changes nothing on disk. Raises `OSError`.
+        """
         if mark := next(hosts_above(real), None):
-            return conflict(real, mark)
-        if problem := self.rival(real):
+            return format_overlap_error(real, mark)
+        if problem := self.find_rival_cluster(real):
             return problem
         if self.is_marked(real, folder):
             return None
         digest = digest_of(real)
         command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
         remedy = f"Mount its disk, or, if this is the right folder, go on with `{command}`"
-        if digest in self._seen or self._stored(digest) is not None:
+        if digest in self._seen or self._read_recorded_id(digest) is not None:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _is_empty(real):
             problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
             return with_reason(problem, WarningReason.ROOT_NOT_MARKED)
-        # Only a new root is searched. A worker that comes later finds the marker above its own root.
+        # Only a new root needs this search for workers. A worker that starts later finds this root's marker itself.
         below = (each for each in marks_below(real, mount_points()) if each.name == HOST_FILE)
-        return next((conflict(real, each) for each in below), None)
+        return next((format_overlap_error(real, each) for each in below), None)
 
-    def rival(self, real: str) -> str | None:
-        """Why the root is refused, if another cluster runs there. It searches below only if this one does not."""
+    def find_rival_cluster(self, real: str) -> str | None:
+        """Return an error message if another running cluster cleans this root or a folder above or below it, else None.
+
+        The folders below the root are searched only if this cluster is not already active in the root.
+        """
         if not self.cluster_id:
             return None
-        is_newcomer = cluster_at(Path(real)) != (self.cluster_id, True)
+        is_newcomer = read_cluster_file(Path(real)) != (self.cluster_id, True)
         below = (each.parent for each in marks_below(real, mount_points())) if is_newcomer else ()
-        self.rivals[real] = problem = other_cluster(real, self.cluster_id, chain(upwards(real), below))
+        problem = find_cluster_conflict(real, self.cluster_id, chain(path_and_ancestors(real), below))
+        self.rivals[real] = problem
         return problem
 
-    def keep(self, real: str, folder: int) -> str:
-        """Give the open `folder` an id and the marker, and record both. Raises as `read_id` does.
+    def ensure_marked(self, real: str, folder: int) -> str:
+        """Make sure that the open `folder` has an id file and a marker file, and record both in the data folder.
 
-        Returns the id, or "" if there is none yet. If the disk is full, the next call tries again.
+        Returns the id, or "" if there is none yet. If the disk is full, the next call tries again. Raises `OSError`, or
+        `RootChangedError` if the id file is damaged.
         """
-        # By descriptor: if the disk was unmounted just now, its path leads to the folder that must not be marked.
+        # Write through the descriptor. If the disk has just been unmounted, the path leads to the empty mount point,
+        # which must not be marked.
         digest = digest_of(real)
         is_marked = self.is_marked(real, folder)
-        stored = self._stored(digest)
+        stored = self._read_recorded_id(digest)
         if is_marked and stored is None:
             self._waits_until_s.setdefault(digest, time.monotonic() + WAIT_FOR_ID_S)
         known = self._seen.get(digest) or stored or ""
@@ -157,19 +193,23 @@ class Markers:
         if not found and (known or time.monotonic() >= self._waits_until_s.get(digest, 0)):
             _offer_id(folder, known or secrets.token_hex(16))
             found = read_id(real, folder)
-        known = self._seen[digest] = found or known
+        known = found or known
+        self._seen[digest] = known
         with contextlib.suppress(OSError):
             if not is_marked:
-                _create(f"{MARKER_PREFIX}{digest}", folder)
+                _create_public_file(f"{MARKER_PREFIX}{digest}", folder)
             if self._folder is not None and known != stored:
                 self._folder.mkdir(exist_ok=True)
                 replace_file(self._folder / digest, known)
-        if self.cluster_id and not other_cluster(real, self.cluster_id, [Path(real)]):
-            show_cluster(Path(f"/proc/self/fd/{folder}"), self.cluster_id)
+        if self.cluster_id and not find_cluster_conflict(real, self.cluster_id, [Path(real)]):
+            touch_cluster_file(Path(f"/proc/self/fd/{folder}"), self.cluster_id)
         return found
 
-    def _stored(self, digest: str) -> str | None:
-        """The id in the data folder; "" if that records only the marker, and None if it does not know the root."""
+    def _read_recorded_id(self, digest: str) -> str | None:
+        """Return the id that the data folder records for a root.
+
+        Returns "" if only the root's marker was recorded, and None if the root was never recorded.
+        """
         if self._folder is None or not is_there(self._folder / digest):
             return None
         found = _ID_FORM.fullmatch((self._folder / digest).read_text(encoding="ascii", errors="replace"))
@@ -177,7 +217,10 @@ class Markers:
 
 
 def read_id(real: str, folder: int) -> str:
-    """The id of an open root; "" if it has none. Raises `OSError`, and `RootChangedError` if it is damaged."""
+    """Return the id of an open root, or "" if it has none.
+
+    Raises `OSError`, or `RootChangedError` if the id file is damaged or marks the root as moved.
+    """
     try:
         with closing(os.open(ID_FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)) as file:
             found = os.read(file, _ID_BYTES_MAX).decode(errors="replace").strip()
@@ -195,27 +238,31 @@ def read_id(real: str, folder: int) -> str:
     return found
 
 
-def _offer_id(folder: int, drawn: str) -> None:
-    """Store an id, unless another node is faster or the disk is full. It gets its name only when it is complete."""
-    unfinished = probe_name()
+def _offer_id(folder: int, root_id: str) -> None:
+    """Try to create the root's id file. Do nothing if another node creates it first, or if the disk is full.
+
+    The file is written under a temporary name and then renamed, so readers never see a partial id.
+    """
+    temporary_name = new_probe_name()
     with contextlib.suppress(OSError):
-        _create(unfinished, folder, f"{drawn}\n")
-        rename_no_replace(folder, unfinished.encode(), ID_FILE.encode(), by_link=True)
+        _create_public_file(temporary_name, folder, f"{root_id}\n")
+        rename_no_replace(folder, temporary_name.encode(), ID_FILE.encode(), by_link=True)
         with closing(os.open(".", os.O_RDONLY, dir_fd=folder)) as listed:
             os.fsync(listed)
     with contextlib.suppress(OSError):
-        os.unlink(unfinished, dir_fd=folder)
+        os.unlink(temporary_name, dir_fd=folder)
 
 
 def _is_empty(folder: str) -> bool:
+    """Return True if a folder contains nothing but the handler's probe, id and cluster files."""
     with os.scandir(folder) as entries:
         return all(entry.name.startswith((PROBE_PREFIX, ID_FILE, CLUSTER_FILE)) for entry in entries)
 
 
-def _create(name: str, folder: int, text: str = "") -> None:
+def _create_public_file(name: str, folder: int, text: str = "") -> None:
     """Create a file that every user can read, whatever the umask."""
     with os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o644, dir_fd=folder), "w") as file:
-        with contextlib.suppress(OSError):  # some file systems set all modes themselves
+        with contextlib.suppress(OSError):  # Some file systems do not support chmod.
             os.fchmod(file.fileno(), 0o644)
         file.write(text)
         file.flush()
@@ -224,20 +271,20 @@ def _create(name: str, folder: int, text: str = "") -> None:
 
 @dataclass(frozen=True, slots=True)
 class RootState:
-    """What the latest look at a root found."""
+    """The result of the latest check of a root."""
 
     root: Root
     identity: RootIdentity | None = None
-    """None while nothing may be cleaned there; `problem` says why."""
+    """The root folder's device and inode, or None while the root is unusable. `problem` then gives the reason."""
     problem: str = ""
     id: str = ""
-    """Empty while it has none."""
+    """The content of the root's id file, or "" while it has none."""
     owner: int | None = None
-    """The user to whom this process's new files belong there. None while it cannot create one."""
+    """The user id that owns the files which this process creates in the root. None while it cannot create any."""
     warning: str = ""
 
-    def confirm(self, folder: int) -> None:
-        """Raise `RootChangedError` unless the open root still has this id, and can be written."""
+    def require_unchanged(self, folder: int) -> None:
+        """Raise `RootChangedError` unless the open root still has this id, and is writable."""
         with contextlib.suppress(OSError):
             if read_id(self.root.real, folder) == self.id and os.access(".", os.W_OK, dir_fd=folder):
                 return
@@ -245,76 +292,96 @@ class RootState:
 
 
 def examine(before: RootState, markers: Markers, *, closely: bool = False, with_trash: bool = False) -> RootState:
-    """Look a root up anew. Takes a few system calls while it is the same folder; another one is checked in full.
+    """Check a root again, and return its current state.
 
-    While its path leads nowhere, as between the removal of a link and its creation, the root keeps its real path.
-    `closely` reads the id of the same folder again, and asks its file system something that no cache can answer.
+    If the path still leads to the same folder, this takes only a few system calls. A different folder is checked in
+    full. While the path leads nowhere, for example while a link is being replaced, the root keeps its last real path.
+
+    With `closely`, an unchanged folder's id is read again, and its file system gets a request that no cache can answer.
     """
     root = before.root
     if root.configured != root.real:
         refresh_path(root.configured, is_polling=True)
     try:
-        with _opened(root.configured) as (real, folder):
+        with _open_root(root.configured) as (real, folder):
             root = replace(root, real=real)
             found = replace(before, root=root, identity=identify_root(folder), problem="")
-            problem, owner = None, before.owner
+            problem = None
+            owner = before.owner
             if found != before:
-                share_kind.cache_clear()  # the kernel gives a new mount the device number of an earlier one
-                problem, owner = _try_root(real, folder, markers, with_trash=with_trash)
+                share_kind.cache_clear()  # The kernel may reuse an earlier mount's device number for a new one.
+                problem, owner = _check_root_fully(real, folder, markers, with_trash=with_trash)
             elif closely:
                 os.fstatvfs(folder)
-                problem = problem_with(real) or _lookup_problem(real, os.fstat(folder).st_dev) or markers.rival(real)
+                problem = (
+                    problem_with(real)
+                    or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
+                    or markers.find_rival_cluster(real)
+                )
             elif markers.is_marked(real, folder) and owner is not None:
                 return before
             if problem:
                 return RootState(root, problem=problem)
-            owner = owner_of_new_files(folder) if owner is None else owner
-            return replace(found, id=markers.keep(real, folder), owner=owner, warning=mount_warning(real))
+            if owner is None:
+                owner = owner_of_new_files(folder)
+            return replace(found, id=markers.ensure_marked(real, folder), owner=owner, warning=mount_warning(real))
     except RootChangedError as error:
         return RootState(root, problem=str(error))
     except OSError as error:
-        return RootState(root, problem=_unreachable(root.configured, error))
+        return RootState(root, problem=_format_unreachable(root.configured, error))
 
 
 def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -> str | None:
-    """Return the problem that `examine` would find. Leaves nothing in the root."""
+    """Return the problem that `examine` would report for a root, or None. This leaves no files in the root."""
     try:
-        with _opened(configured) as (real, folder):
-            return _try_root(real, folder, markers, with_trash=with_trash)[0]
+        with _open_root(configured) as (real, folder):
+            problem, _ = _check_root_fully(real, folder, markers, with_trash=with_trash)
+            return problem
     except OSError as error:
-        return _unreachable(configured, error)
+        return _format_unreachable(configured, error)
 
 
 @contextlib.contextmanager
-def _opened(configured: str) -> Iterator[tuple[str, int]]:
+def _open_root(configured: str) -> Iterator[tuple[str, int]]:
+    """Resolve and open a root, and yield its real path and descriptor."""
     real = os.path.realpath(configured, strict=True)
     with closing(os.open(real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
         yield real, descriptor
 
 
-def _unreachable(root: str, error: OSError) -> str:
+def _format_unreachable(root: str, error: OSError) -> str:
     return (
         f"the root {root} is not a folder that can be used ({error.strerror}); mount what belongs there, or create it"
     )
 
 
-def _try_root(real: str, folder: int, markers: Markers, *, with_trash: bool) -> tuple[str | None, int | None]:
-    """Return its problem, and the owner of its new files. Nothing is written to a folder that is not the root."""
-    if problem := _problem_in(real, folder, markers):
+def _check_root_fully(real: str, folder: int, markers: Markers, *, with_trash: bool) -> tuple[str | None, int | None]:
+    """Check a root in full, including a trial cleanup. Return its problem or None, and the owner of its new files.
+
+    Nothing is written to a folder that fails the read-only checks, since it may not be the real root.
+    """
+    if problem := _check_without_writing(real, folder, markers):
         return problem, None
     owner = owner_of_new_files(folder)
-    return rehearse(real, folder, owner, with_trash=with_trash), owner
+    return run_trial_cleanup(real, folder, owner, with_trash=with_trash), owner
 
 
-def _problem_in(real: str, folder: int, markers: Markers) -> str | None:
+def _check_without_writing(real: str, folder: int, markers: Markers) -> str | None:
     if real == "/":
         return "a root is a link to /; point it to a folder below that"
-    return problem_with(real) or _lookup_problem(real, os.fstat(folder).st_dev) or markers.problem(real, folder)
+    return (
+        problem_with(real)
+        or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
+        or markers.find_problem(real, folder)
+    )
 
 
-def _lookup_problem(real: str, device: int) -> str | None:
-    """By default an NFS client caches that a name is missing, and does not see the file that another client made."""
-    point, kind, options = mount_of(real, device)
+def _check_nfs_lookup_cache(real: str, device: int) -> str | None:
+    """Return an error message if the root is on an NFS mount that caches failed lookups, and otherwise None.
+
+    Such caching is the default, and can hide a file that another client has just created.
+    """
+    point, kind, options = find_mount(real, device)
     if kind not in ("nfs", "nfs4") or _SAFE_LOOKUPS.intersection(options):
         return None
     return (
@@ -324,40 +391,53 @@ def _lookup_problem(real: str, device: int) -> str | None:
 
 
 def mount_warning(real: str) -> str:
-    """What makes cleanups in a root less safe than they should be, with the remedy."""
+    """Return a warning, with its remedy, if the root's mount or kernel makes cleanups less safe, and otherwise ""."""
     if lacks_locks(real):
         return NO_LOCKS
-    point, kind, options = mount_of(real, 0)
-    risks = [_UNSAFE_OPTIONS[each] for each in options if each in _UNSAFE_OPTIONS and kind in ("nfs", "nfs4")]
-    return f"{point} is mounted with {', and with '.join(risks)}; mount it without that" if risks else ""
+    point, kind, options = find_mount(real, 0)
+    if kind not in ("nfs", "nfs4"):
+        return ""
+    risks = [_UNSAFE_OPTIONS[each] for each in options if each in _UNSAFE_OPTIONS]
+    if not risks:
+        return ""
+    return f"{point} is mounted with {', and with '.join(risks)}; mount it without that"
 
 
-def mount_of(real: str, device: int) -> tuple[str, str, list[str]]:
-    """The point, the kind of file system and the options of the mount that holds a path. Empty if none is known."""
-    number = f"{os.major(device)}:{os.minor(device)}"
+def find_mount(real: str, device: int) -> tuple[str, str, list[str]]:
+    """Return the mount point, file system type and options of the mount that contains a path.
+
+    All three are empty if the mount is unknown.
+    """
+    device_number = f"{os.major(device)}:{os.minor(device)}"
     above = [(point, fields) for point, fields in rows(MOUNTS, 4) if _contains(point, real)]
     if not above:
         return "", "", []
-    # Of several mounts at one point, the last is on top.
-    point, fields = max(reversed(above), key=lambda row: (row[1][2] == number, len(row[0])))
+
+    def rank_mount(mount: tuple[str, list[str]]) -> tuple[bool, int]:
+        """Prefer a mount of the given device, and then the deepest mount point."""
+        point, fields = mount
+        return fields[2] == device_number, len(point)
+
+    # If several mounts share a mount point, the last one listed hides the others.
+    point, fields = max(reversed(above), key=rank_mount)
     return point, fields[fields.index("-") + 1], fields[-1].split(",")
 
 
 def mount_points() -> frozenset[str]:
-    """Where something is mounted, as this process sees it."""
-    return frozenset(_mount_points(MOUNTS, 4))
+    """Return all mount points that this process can see."""
+    return frozenset(_read_mount_points(MOUNTS, 4))
 
 
 def mount_within(directory: str) -> str | None:
-    """A mount point at or below a real path, if there is one."""
-    return next((point for point in _mount_points(MOUNTS, 4) if _contains(directory, point)), None)
+    """Return a mount point at or below the real path `directory`, or None if there is none."""
+    return next((point for point in _read_mount_points(MOUNTS, 4) if _contains(directory, point)), None)
 
 
 def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
-    """Return why a folder cannot be a root, without writing to it."""
+    """Return why a folder cannot be used as a root, or None if it can. This does not write to the folder."""
     if not Path(root).is_dir():
         return f"the root {root} is not a folder; mount what belongs there, or create it"
-    missing = _missing_mount(os.path.realpath(root), fstab, mounts)
+    missing = _find_missing_mount(os.path.realpath(root), fstab, mounts)
     if missing is not None:
         return f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; mount it"
     if not os.access(root, os.W_OK | os.X_OK):
@@ -366,20 +446,21 @@ def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | N
     return None
 
 
-def _missing_mount(root: str, fstab: str, mounts: str) -> str | None:
-    """Return a mount point at or above the root that fstab names, and where nothing is mounted.
+def _find_missing_mount(root: str, fstab: str, mounts: str) -> str | None:
+    """Return a mount point at or above the root that is listed in fstab but is not mounted, or None.
 
-    A mount nearer to the root wins: with a disk at `/mnt/data`, a stale line for `/mnt` does not matter.
+    Entries above the root's actual mount are ignored: with a disk at `/mnt/data`, a stale line for `/mnt` is harmless.
     """
-    mounted = [*_mount_points(mounts, 4)]
+    mounted = [*_read_mount_points(mounts, 4)]
     nearest = max((len(each) for each in mounted if _contains(each, root)), default=0)
-    wanted = (each for each in _mount_points(fstab, 1) if each != "/" and _contains(each, root))
+    wanted = (each for each in _read_mount_points(fstab, 1) if each != "/" and _contains(each, root))
     return next((each for each in wanted if mounted and len(each) > nearest), None)
 
 
 def _contains(point: str, root: str) -> bool:
+    """Return True if the path `root` is equal to or below the path `point`."""
     return point == "/" or f"{root}/".startswith(f"{point}/")
 
 
-def _mount_points(table: str, column: int) -> Iterator[str]:
+def _read_mount_points(table: str, column: int) -> Iterator[str]:
     return (point for point, _ in rows(table, column))

@@ -1,4 +1,4 @@
-"""Decides which entries of a trash an operator means, which version of a path comes back, and in which order."""
+"""Selects the trash entries that match an operator's filters, and plans which versions to restore in which order."""
 
 import errno
 import os
@@ -8,113 +8,137 @@ from dataclasses import dataclass, field
 from garbagetruck.base.privileged import pinned
 from garbagetruck.cluster.handlers.file.entries import Entry, RootTrash, TrashError
 
-_NOT_HELD = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+_NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 class SelectionError(TrashError):
-    """A path or prefix names nothing that could lie below the root."""
+    """Raised when a path or prefix in a `Selection` is not a valid path below the root."""
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """An entry must pass every filter that is given. Paths and the prefix are relative to the root, or absolute."""
+    """Filters that select trash entries. An entry must match all filters that are set.
+
+    The paths and the prefix may be absolute, or relative to the root.
+    """
 
     paths: Sequence[str] = ()
     prefix: str = ""
     since_ms: int | None = None
     until_ms: int | None = None
 
-    def in_period(self, entry: Entry) -> bool:
-        return (self.since_ms or 0) <= entry.trashed_ms and (self.until_ms is None or entry.trashed_ms <= self.until_ms)
+    def matches_time_range(self, entry: Entry) -> bool:
+        if entry.trashed_ms < (self.since_ms or 0):
+            return False
+        return self.until_ms is None or entry.trashed_ms <= self.until_ms
 
 
 @dataclass(slots=True)
 class Selected:
-    """What a selection finds."""
+    """The result of applying a `Selection` to a trash."""
 
     entries: list[Entry] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
-    """Paths that were named, and that choose nothing."""
+    """The requested paths that match no entry."""
     enclosed: list[tuple[str, Entry]] = field(default_factory=list)
-    """Chosen paths that lie within a trashed folder which is not chosen itself, each with that folder."""
+    """The requested paths that exist only inside a trashed folder that was not selected, as (path, folder's entry)."""
     pathless: list[Entry] = field(default_factory=list)
-    """Entries that are not chosen, but may be meant: they have lost their note."""
+    """The unselected entries whose original path is unknown, because their note is lost.
+
+    The operator may mean these.
+    """
 
     def in_purge_order(self) -> list[Entry]:
-        """Files come first: on a full disk they free the space that renaming a folder may need."""
+        """Return the entries with files before folders. On a full disk, purging files frees the space to rename a
+        folder.
+        """
         return sorted(self.entries, key=lambda each: each.size is None)
 
 
 @dataclass(slots=True)
 class RestorePlan:
-    """Call `restore` for each of `entries`, in their order."""
+    """The trash entries to restore. Call `restore` for each of `entries`, in order."""
 
     trash: RootTrash
     newest: Selected
     dry_run: bool
     entries: list[Entry] = field(default_factory=list)
     outdated: list[tuple[Entry, Entry]] = field(default_factory=list)
-    """Entries that stay in the trash, each with the folder that has a newer version."""
+    """The entries that are not restored, each paired with the selected folder that contains a newer version of it."""
     rivals: dict[str, list[Entry]] = field(default_factory=dict)
-    """By an entry's name: the chosen folders that hold their own version of it."""
+    """For each entry name, the selected folders that contain another version of that entry's path."""
     restored: set[str] = field(default_factory=set)
 
     def restore(self, entry: Entry) -> None:
-        """Raises `TrashError`, also in a dry run."""
-        if older := next((each for each in self.rivals[entry.name] if each.name in self.restored), None):
+        """Restore one entry, or in a dry run only check that it can be restored. Raises `TrashError` in both cases."""
+        older = next((each for each in self.rivals[entry.name] if each.name in self.restored), None)
+        if older:
             raise TrashError(f"the folder {older.path} brings an older version of it; move that away, and repeat this")
-        (self.trash.check_restorable if self.dry_run else self.trash.restore)(entry)
+        if self.dry_run:
+            self.trash.check_restorable(entry)
+        else:
+            self.trash.restore(entry)
         self.restored.add(entry.name)
 
 
 def find(trash: RootTrash, selection: Selection) -> Selected:
-    """The entries come oldest first. Raises `SelectionError`, or `TrashError` if the trash cannot be read."""
+    """Return the trash entries that match a selection, oldest first.
+
+    Raises `SelectionError`, or `TrashError` if the trash cannot be read.
+    """
     try:
-        paths = dict.fromkeys(trash.relative(_without_scheme(each)) for each in selection.paths)
-        prefix = _relative_prefix(trash, _without_scheme(selection.prefix))
+        paths = dict.fromkeys(trash.to_relative_path(_strip_scheme(each)) for each in selection.paths)
+        prefix = _relative_prefix(trash, _strip_scheme(selection.prefix))
     except TrashError as error:
         raise SelectionError(str(error)) from error
-    below: dict[str, list[str]] = {}
+    paths_by_ancestor: dict[str, list[str]] = {}
     for path in paths:
-        for folder in _upwards(path)[1:] if path.startswith(prefix) else ():
-            below.setdefault(folder, []).append(path)
+        if path.startswith(prefix):
+            for folder in _path_and_ancestors(path)[1:]:
+                paths_by_ancestor.setdefault(folder, []).append(path)
     found = Selected()
     matched = set[str]()
-    for entry in filter(selection.in_period, trash.entries()):
-        named = [each for each in _upwards(entry.path) if each in paths] if paths else []
+    for entry in filter(selection.matches_time_range, trash.entries()):
+        named = [each for each in _path_and_ancestors(entry.path) if each in paths] if paths else []
         is_folder = entry.size is None
-        if (named or not paths) and (f"{entry.path}/" if is_folder else entry.path).startswith(prefix):
+        matches_paths = bool(named) or not paths
+        full_path = f"{entry.path}/" if is_folder else entry.path
+        if matches_paths and full_path.startswith(prefix):
             found.entries.append(entry)
             matched.update(named)
         elif entry.note is None:
             found.pathless.append(entry)
         elif is_folder:
-            within = [each for each in below.get(entry.path, ()) if _holds(trash, entry, each)]
-            if (named or not paths) and prefix.startswith(f"{entry.path}/") and _holds_prefix(trash, entry, prefix):
+            within = [each for each in paths_by_ancestor.get(entry.path, ()) if _may_contain_path(trash, entry, each)]
+            if matches_paths and prefix.startswith(f"{entry.path}/") and _may_contain_prefix(trash, entry, prefix):
                 within.append(prefix)
             found.enclosed += [(each, entry) for each in within]
             matched.update(within)
-    found.entries.sort(key=Entry.age_order)
+    found.entries.sort(key=Entry.age_sort_key)
     found.missing = [each for each in paths if each not in matched]
     return found
 
 
 def plan_restore(trash: RootTrash, found: Selected, *, dry_run: bool = False) -> RestorePlan:
-    """Choose the newest version of each path. A chosen folder may bring its own version of another entry."""
-    plan = RestorePlan(trash, _newest(found), dry_run)
+    """Plan to restore the newest version of each selected path.
+
+    An entry is skipped if a selected folder contains a newer version of the same path.
+    """
+    plan = RestorePlan(trash, _keep_newest_versions(found), dry_run)
     folders = {each.path: each for each in plan.newest.entries if each.size is None and not each.is_purging}
     for entry in plan.newest.entries:
-        above = [folders[each] for each in _upwards(entry.path)[1:] if each in folders]
-        plan.rivals[entry.name] = [each for each in above if _holds(trash, each, entry.path)]
-        if newer := next((each for each in plan.rivals[entry.name] if each.trashed_ms > entry.trashed_ms), None):
+        above = [folders[each] for each in _path_and_ancestors(entry.path)[1:] if each in folders]
+        plan.rivals[entry.name] = [each for each in above if _may_contain_path(trash, each, entry.path)]
+        newer = next((each for each in plan.rivals[entry.name] if each.trashed_ms > entry.trashed_ms), None)
+        if newer:
             plan.outdated.append((entry, newer))
         else:
             plan.entries.append(entry)
     return plan
 
 
-def _newest(found: Selected) -> Selected:
-    """Leave one version of each path. It may be the one within a trashed folder."""
+def _keep_newest_versions(found: Selected) -> Selected:
+    """Reduce a selection to the newest version of each path, which may be the version inside a trashed folder."""
     whole_last = sorted(found.entries, key=lambda each: not each.is_purging)
     newest = {each.path or each.name: each for each in whole_last}
     enclosed = [
@@ -122,13 +146,13 @@ def _newest(found: Selected) -> Selected:
         for path, folder in found.enclosed
         if path not in newest or newest[path].trashed_ms < folder.trashed_ms
     ]
-    # A folder sorts before its content, and must come back first: its content would create it.
+    # Sorting puts a folder before its contents. Restoring the contents first would create a new folder at its path.
     paths = sorted(newest.keys() - {path for path, _ in enclosed})
     return Selected([newest[path] for path in paths], found.missing, enclosed)
 
 
-def _without_scheme(text: str) -> str:
-    """Accept a target that was copied from a report."""
+def _strip_scheme(text: str) -> str:
+    """Strip the `file:` prefix, so that a target copied from a report works as a path. Rejects a worker's target."""
     if text.startswith("worker:/"):
         path = text.split("/", 3)[-1]
         raise TrashError(f"{text!r} is a target; on its host, give the path below the root, as in {path!r}")
@@ -136,34 +160,38 @@ def _without_scheme(text: str) -> str:
 
 
 def _relative_prefix(trash: RootTrash, prefix: str) -> str:
-    """The part before the last slash is read as a path, so that it may be absolute."""
+    """Convert a path prefix, which may be absolute, to a prefix relative to the root.
+
+    Only the part before the last slash is normalized as a path.
+    """
     folder, slash, rest = prefix.rpartition("/")
     if not slash or folder in (".", trash.root.configured, trash.root.real):
         return rest
-    return f"{trash.relative(folder or '/')}/{rest}"
+    return f"{trash.to_relative_path(folder or '/')}/{rest}"
 
 
-def _upwards(path: str) -> list[str]:
-    """`a/b/c`, `a/b` and `a`."""
+def _path_and_ancestors(path: str) -> list[str]:
+    """Return a relative path and its ancestors, such as `a/b/c`, `a/b` and `a`."""
     segments = path.split("/")
     return ["/".join(segments[:count]) for count in range(len(segments), 0, -1)]
 
 
-def _holds(trash: RootTrash, folder: Entry, path: str) -> bool:
-    """Whether a trashed folder may hold a path. If it cannot be read, it may."""
+def _may_contain_path(trash: RootTrash, folder: Entry, path: str) -> bool:
+    """Return True if a trashed folder contains the original path `path`, or cannot be read to find out."""
     above, _, name = trash.location_within(folder, path).rpartition("/")
     try:
         with pinned(above) as held:
             (held / name).lstat()
     except OSError as error:
-        return error.errno not in _NOT_HELD
+        return error.errno not in _NOT_FOUND_ERRNOS
     return True
 
 
-def _holds_prefix(trash: RootTrash, folder: Entry, prefix: str) -> bool:
+def _may_contain_prefix(trash: RootTrash, folder: Entry, prefix: str) -> bool:
+    """Return True if a trashed folder contains a path that starts with `prefix`, or cannot be read to find out."""
     above, _, start = trash.location_within(folder, prefix).rpartition("/")
     try:
         with pinned(above) as held, os.scandir(held) as entries:
             return any(each.name.startswith(start) for each in entries)
     except OSError as error:
-        return error.errno not in _NOT_HELD
+        return error.errno not in _NOT_FOUND_ERRNOS

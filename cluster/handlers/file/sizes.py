@@ -1,6 +1,6 @@
-"""Counts the bytes of files and folders. It changes nothing, and follows no link. All of this blocks.
+"""Measures the size of files and folders, without changing anything or following links. All functions block.
 
-Only the content of regular files counts, and only if no other name keeps it.
+Only the content of regular files counts, and only if no other hard link would keep that content on disk.
 """
 
 import contextlib
@@ -14,42 +14,49 @@ from garbagetruck.base.nfs import refresh_name
 from garbagetruck.base.privileged import pinned
 
 BLOCK_BYTES = 512
-"""The unit of `st_blocks`."""
+"""The size of the blocks that `st_blocks` counts."""
 ENTRIES_MAX = 10_000
-"""A folder with more is not measured while somebody waits."""
+"""The maximum number of entries to scan in a folder while a cleanup is waiting for the result."""
 
 
 class Size(NamedTuple):
-    """What goes when some things are removed."""
+    """The space that deleting some files or folders would free."""
 
     file_bytes: int = 0
-    """Their length, as reports show it."""
+    """The total length of the files, which is the size that reports show."""
     disk_bytes: int = 0
-    """Their allocated blocks. A sparse or compressed file has fewer than its length."""
+    """The size of the allocated blocks. For a sparse or compressed file, this is less than its length."""
     inodes: int = 0
 
     def plus(self, other: "Size") -> "Size":
         return Size(self.file_bytes + other.file_bytes, self.disk_bytes + other.disk_bytes, self.inodes + other.inodes)
 
 
-def size_of(status: os.stat_result, names: int = 1) -> Size:
-    """What goes with a thing when so many of its names are removed."""
-    if status.st_nlink > names and not stat.S_ISDIR(status.st_mode):
+def freed_size(status: os.stat_result, link_count: int = 1) -> Size:
+    """Return the space that is freed by removing `link_count` hard links of a file.
+
+    It is zero if other links remain.
+    """
+    if status.st_nlink > link_count and not stat.S_ISDIR(status.st_mode):
         return Size()
-    return Size(bytes_of(status, names), status.st_blocks * BLOCK_BYTES, 1)
+    return Size(freed_file_bytes(status, link_count), status.st_blocks * BLOCK_BYTES, 1)
 
 
-def bytes_of(status: os.stat_result, names: int = 1) -> int:
-    """The `file_bytes` of `size_of`."""
-    return status.st_size if stat.S_ISREG(status.st_mode) and status.st_nlink <= names else 0
+def freed_file_bytes(status: os.stat_result, link_count: int = 1) -> int:
+    """Return the length of a regular file if removing `link_count` hard links deletes its content, and otherwise 0."""
+    return status.st_size if stat.S_ISREG(status.st_mode) and status.st_nlink <= link_count else 0
 
 
-def bytes_within(folder: str, goes_on: Callable[[], bool] = lambda: True) -> int | None:
-    """None if the folder is too large, or a part of it cannot be read."""
+def measure_folder_bytes(folder: str, should_continue: Callable[[], bool] = lambda: True) -> int | None:
+    """Return the total length of the files below a folder.
+
+    Returns None if the folder has more than `ENTRIES_MAX` entries, if a part cannot be read, or if `should_continue`
+    returns False.
+    """
     total = 0
     with contextlib.suppress(OSError):
         for count, size in enumerate(sizes_within(folder)):
-            if count == ENTRIES_MAX or not goes_on():
+            if count == ENTRIES_MAX or not should_continue():
                 return None
             total += size.file_bytes
         return total
@@ -57,19 +64,23 @@ def bytes_within(folder: str, goes_on: Callable[[], bool] = lambda: True) -> int
 
 
 def sizes_within(folder: str) -> Iterator[Size]:
-    """One size for each thing below a folder, whose path has no links. Raises `OSError`."""
-    names = Counter[int]()
+    """Yield the size of each file and subfolder below `folder`, whose path must contain no links. Raises `OSError`."""
+    links_seen = Counter[int]()
     for status in statuses_within(folder):
         if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
-            names[status.st_ino] += 1
-        yield size_of(status, names.get(status.st_ino, 1))
+            links_seen[status.st_ino] += 1
+        yield freed_size(status, links_seen.get(status.st_ino, 1))
 
 
 def statuses_within(folder: str, *, refresh: bool = False) -> Iterator[os.stat_result]:
-    """As `sizes_within`. With `refresh`, an NFS server is asked for each."""
+    """Yield the `lstat` result of each file and subfolder below `folder`, whose path must contain no links.
+
+    With `refresh`, the NFS client's cache is bypassed for each entry. Raises `OSError`.
+    """
     folders = [folder]
     while folders:
-        with pinned(folder := folders.pop()) as held, os.scandir(held) as entries:
+        folder = folders.pop()
+        with pinned(folder) as held, os.scandir(held) as entries:
             for entry in entries:
                 if refresh:
                     refresh_name(entry.path)

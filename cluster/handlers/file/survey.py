@@ -1,6 +1,6 @@
-"""Measures a trash in short turns, and finds its oldest entries. It changes nothing.
+"""Measures a trash in short time slices, and finds its oldest entries, without changing anything.
 
-A folder is measured only in the first round that finds it. All of this blocks.
+A trashed folder is measured only once, by the first survey that finds it. All functions block.
 """
 
 import contextlib
@@ -8,47 +8,53 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from garbagetruck.cluster.handlers.file.entries import Entry, entries_of
+from garbagetruck.cluster.handlers.file.entries import Entry, read_shard_entries
 from garbagetruck.cluster.handlers.file.sizes import Size, sizes_within
 from garbagetruck.cluster.handlers.file.trash import Shard, Trash
-from garbagetruck.cluster.handlers.file.walk import path_of
+from garbagetruck.cluster.handlers.file.walk import descriptor_path
 
 
 @dataclass(slots=True)
 class Survey:
-    """One round through all shards."""
+    """One incremental scan through all shards of a trash, which measures its size and finds its oldest entries."""
 
     shards: list[str]
-    """Those that are still to be listed."""
+    """The names of the shards that remain to be listed."""
     known: dict[str, Size]
-    """The `folders` of the round before."""
+    """The folder sizes from the previous survey, which need not be measured again."""
     oldest_max: int
     entries: int = 0
     size: Size = field(default_factory=Size)
-    """Of all that is measured so far, with the inodes of the notes."""
+    """The total size measured so far, including one inode for each entry's note."""
     file_bytes: int = 0
-    """The same for reports, in which a trashed file counts although it has another name."""
+    """The total file length to show in reports. Unlike `size`, it includes trashed files with other hard links."""
     folders: dict[str, Size] = field(default_factory=dict)
-    """What is in each, by name."""
+    """The size of each trashed folder's contents, by entry name."""
     oldest: list[Entry] = field(default_factory=list)
-    """Once all shards are listed, the oldest comes first. An entry without a note is left to an operator."""
+    """The oldest entries found, sorted oldest first once all shards are listed.
+
+    Entries without a note are excluded, because only an operator may purge those.
+    """
     listing_s: float = 0.0
     _unmeasured: list[tuple[str, Iterator[Size]]] = field(default_factory=list)
 
     def has_ended(self) -> bool:
         return not self.shards and not self._unmeasured
 
-    def go_on(self, trash: Trash, has_turn: Callable[[], bool]) -> None:
-        """What cannot be read is left out: its purge reports it."""
+    def advance(self, trash: Trash, has_time_left: Callable[[], bool]) -> None:
+        """Continue the survey while `has_time_left` returns True.
+
+        Anything unreadable is skipped here, because purging it later reports the error.
+        """
         started_s = time.thread_time()
-        while self.shards and has_turn():
+        while self.shards and has_time_left():
             with contextlib.suppress(OSError), trash.shard(self.shards.pop()) as shard:
-                self._list(shard)
+                self._list_shard(shard)
             if not self.shards or len(self.oldest) > 2 * self.oldest_max:
-                self.oldest.sort(key=Entry.age_order)
+                self.oldest.sort(key=Entry.age_sort_key)
                 del self.oldest[self.oldest_max :]
         self.listing_s += time.thread_time() - started_s
-        while self._unmeasured and has_turn():
+        while self._unmeasured and has_time_left():
             name, sizes = self._unmeasured[-1]
             try:
                 found = next(sizes)
@@ -56,21 +62,21 @@ class Survey:
                 self._unmeasured.pop()
             else:
                 self.folders[name] = self.folders[name].plus(found)
-                self._add(found, found.file_bytes)
+                self._add_to_totals(found, found.file_bytes)
 
-    def _add(self, size: Size, file_bytes: int) -> None:
+    def _add_to_totals(self, size: Size, file_bytes: int) -> None:
         self.size = self.size.plus(size)
         self.file_bytes += file_bytes
 
-    def _list(self, shard: Shard) -> None:
-        for entry in entries_of(shard):
+    def _list_shard(self, shard: Shard) -> None:
+        for entry in read_shard_entries(shard):
             self.entries += 1
             if entry.note is not None:
                 self.oldest.append(entry)
-            self._add(entry.gain.plus(Size(inodes=1)), entry.size or 0)
+            self._add_to_totals(entry.gain.plus(Size(inodes=1)), entry.size or 0)
             if entry.size is not None:
                 continue
             within = self.folders[entry.name] = self.known.get(entry.name, Size())
-            self._add(within, within.file_bytes)
+            self._add_to_totals(within, within.file_bytes)
             if entry.name not in self.known:
-                self._unmeasured.append((entry.name, sizes_within(f"{path_of(shard.descriptor)}/{entry.name}")))
+                self._unmeasured.append((entry.name, sizes_within(f"{descriptor_path(shard.descriptor)}/{entry.name}")))

@@ -1,22 +1,23 @@
-"""The trash of a root: its layout on disk, and the steps that put an entry in and take it out.
+"""The trash of a root: its layout on disk, and the operations that add and remove entries.
 
     ROOT/.garbagetruck-trash/      mode 0700
       clock                        see `RunningClock`
-      3f/                          a shard: the entries whose idempotency key begins so
+      3f/                          a *shard*: the entries whose idempotency key begins with these two characters
         lock
-        KEY                        the note, with the thing's path; renamed to KEY.restored before a restore
-        KEY.DUE                    the thing itself; a folder is renamed to KEY.purging before it is emptied
+        KEY                        the *note*: metadata such as the original path; renamed to KEY.restored on a restore
+        KEY.DUE                    the trashed file or folder; a folder is renamed to KEY.purging before it is emptied
 
 Invariants:
 
-- A thing is in the trash exactly while KEY.DUE exists. One rename puts it there, and one takes it out.
-- The note is written before the thing arrives, and removed after it has left. It is a symbolic link, because a file
-  system journals those in order with renames; a file's content would need an fsync.
-- A purge needs no room. If a folder cannot be renamed, its note gets the time `SPOILED_S`, and it is emptied in place.
-- A note or a thing changes only under its shard's lock, so nodes and commands can work side by side.
-- No link is followed, and no folder of another user is trusted.
+- A file is in the trash exactly while KEY.DUE exists. One rename moves it in, and one rename moves it out.
+- The note is written before the file arrives, and removed after the file has left. The note is stored as a symbolic
+  link, because file systems journal links in order with renames, whereas a file's content would need an fsync.
+- A purge needs no free space. If there is no room to rename a folder, the mtime of its note is set to
+  `PARTLY_PURGED_MTIME_S`, and the folder is emptied in place.
+- Notes and entries change only under their shard's lock, so nodes and commands can work concurrently.
+- No symbolic link is followed, and no folder of another user is trusted.
 
-All of this blocks. Must not know: claims, when an entry is purged.
+All functions block. Must not know: claims, when an entry is purged.
 """
 
 import contextlib
@@ -36,16 +37,16 @@ from garbagetruck.base.platforms import IS_LINUX
 from garbagetruck.base.privileged import open_plain
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError, LockHeldError, try_lock
-from garbagetruck.cluster.handlers.file.permissions import with_trash_advice
+from garbagetruck.cluster.handlers.file.permissions import add_trash_permission_advice
 from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
     OnRemoved,
     closing,
+    descriptor_path,
     device_of,
     empty_tree,
     look,
     open_directory,
-    path_of,
     rename_no_replace,
 )
 
@@ -53,66 +54,80 @@ TRASH = f"{RESERVED_PREFIX}trash"
 RESTORED = "restored"
 PURGING = "purging"
 NAME = re.compile(r"(?P<key>[0-9a-f]{32})(?:\.(?P<part>[0-9]{1,18}|restored|purging))?")
-"""The names in a shard that belong to entries."""
+"""Matches the names of trashed files and their notes (metadata) within a shard of the trash."""
 NOTE_BYTES_MAX = 65_536
-SPOILED_S = 1_000_000_000
-"""A time in 2001. Any file system can store it, and no tool resets times to it."""
+PARTLY_PURGED_MTIME_S = 1_000_000_000
+"""The special mtime that marks a trash entry's note when its folder is partly purged but could not be renamed.
+
+It is a time in 2001, which any file system can store, and to which no tool resets timestamps.
+"""
 LOCK_POLL_S = 0.001
 LOCK_WAIT_S = 0.02
-"""How long a node waits for a shard. A holder needs a few file system calls."""
+"""How long a node waits for a shard's lock. The lock is normally held for only a few file system calls."""
 
 _SHARD = re.compile(r"[0-9a-f]{2}")
 _NOTE_PREFIX = b"note/"
-"""No such folder exists, so a tool that follows the link finds nothing, whatever the note holds."""
+"""The prefix of a note's content, which is stored as the target of a symbolic link.
+
+No folder of this name exists, so a tool that follows the link finds nothing, whatever the note contains.
+"""
 _NO_LINK = frozenset({errno.ENAMETOOLONG, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS})
 _FILE_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK if IS_LINUX else 0
 
 
 class UntrustedTrashError(OSError):
-    """The trash is a link, a mount point or another user's folder."""
+    """Raised when the trash is a symbolic link, a file, a mount point or another user's folder."""
 
 
 class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """What is known of a thing in the trash. Stored as JSON: fields may only be added, with defaults."""
+    """The metadata of a trashed file or folder. It is stored as JSON, so fields may only be added, with defaults."""
 
     path: str
-    """Relative to the root."""
+    """The original path, relative to the root."""
     namespace: str
     resource: str
     token: int
     trashed_ms: int
     until_ms: int
-    """The promised time. Like `trashed_ms`, it counts from 1970."""
+    """The time until which the entry is promised to stay in the trash, in milliseconds since 1970."""
     due_ms: int
-    """The same moment on the trash's `RunningClock`."""
+    """The time at which the entry may be purged, on the trash's `RunningClock`."""
     fingerprint: bytes
     parents: tuple[tuple[int, int, int], ...]
-    """Mode, owner and group of each folder above it, from the root down."""
+    """The mode, owner and group of each original parent folder below the root, outermost first."""
 
 
 def has_note(root: int, key: str, owner: int | None) -> bool:
-    """Whether the trash may know this key. It takes no lock: a note is only renamed in the order of these looks."""
+    """Return True if the trash may have a note for this idempotency key.
+
+    No lock is needed, because a note is only ever renamed from the name checked first to the name checked second.
+    """
     try:
-        with closing(open_directory(root, TRASH.encode())) as top, closing(open_directory(top, key[:2].encode())) as at:
-            return look(at, key.encode()) is not None or look(at, f"{key}.{RESTORED}".encode()) is not None
-    except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV) or (
-            error.errno == errno.EACCES and _is_foreign(root, key, owner)
+        with (
+            closing(open_directory(root, TRASH.encode())) as top,
+            closing(open_directory(top, key[:2].encode())) as shard,
         ):
-            return False  # it is not ours, and never held the key
+            return look(shard, key.encode()) is not None or look(shard, f"{key}.{RESTORED}".encode()) is not None
+    except OSError as error:
+        is_missing = error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
+        if is_missing or (error.errno == errno.EACCES and _is_foreign_trash(root, key, owner)):
+            return False  # The handler never uses such a folder as its trash, so the key cannot be in it.
         raise
 
 
-def _is_foreign(root: int, key: str, owner: int | None) -> bool:
-    """Whether the trash or the key's shard is no folder of our user. Raises `OSError` if our own trash is closed."""
+def _is_foreign_trash(root: int, key: str, owner: int | None) -> bool:
+    """Return True if the trash, or the key's shard in it, is not a folder that belongs to `owner`.
+
+    Raises `OSError` if the trash belongs to `owner` but cannot be entered.
+    """
     owner = os.geteuid() if owner is None else owner
     device = device_of(os.fstat(root))
-    looks = (look(root, each.encode()) for each in (TRASH, f"{TRASH}/{key[:2]}"))
-    return any(each is None or _distrust(each, owner, device) for each in looks)
+    statuses = (look(root, each.encode()) for each in (TRASH, f"{TRASH}/{key[:2]}"))
+    return any(each is None or _explain_if_untrusted(each, owner, device) for each in statuses)
 
 
 class Trash:
-    """An open trash. Its methods raise `OSError`."""
+    """An open trash folder. Its methods raise `OSError`."""
 
     def __init__(self, descriptor: int, owner: int, lock_wait_s: float) -> None:
         self.descriptor = descriptor
@@ -120,16 +135,17 @@ class Trash:
         self._lock_wait_s = lock_wait_s
 
     def shards(self) -> list[str]:
+        """Return the sorted names of the trash's shards, the subfolders that hold its entries."""
         return sorted(filter(_SHARD.fullmatch, os.listdir(self.descriptor)))  # noqa: PTH208 - by descriptor
 
     @contextlib.contextmanager
     def shard(self, key: str, *, create: bool = False) -> Iterator["Shard"]:
-        """Open the shard of a key, or the shard with this name."""
-        with _own_folder(self.descriptor, key[:2], self._owner, create=create) as folder:
+        """Open the shard (subfolder) for `key`, which is an idempotency key, an entry's name or a shard's name."""
+        with _open_private_folder(self.descriptor, key[:2], self._owner, create=create) as folder:
             yield Shard(folder, self._owner, self._lock_wait_s)
 
     def remove_if_empty(self, name: str) -> None:
-        """Free the two inodes of a shard that holds nothing. Raises nothing: one that is in use stays."""
+        """Remove a shard that contains only its lock file, to free two inodes. Errors and busy shards are ignored."""
         with contextlib.suppress(OSError, FenceBusyError):
             with self.shard(name) as shard:
                 if shard.has_only_its_lock():
@@ -143,25 +159,29 @@ class Trash:
 def opened_trash(
     root: int, *, create: bool = False, owner: int | None = None, lock_wait_s: float = LOCK_WAIT_S
 ) -> Iterator[Trash]:
-    """Open the trash of the open `root`. It must belong to `owner`, by default this user.
+    """Open the trash in the open folder `root`. The trash must belong to `owner`, which defaults to this user.
 
-    Raises `FileNotFoundError` if there is none, `UntrustedTrashError`, `OSError`.
+    Raises `FileNotFoundError` if there is no trash, `UntrustedTrashError`, or another `OSError`.
     """
     owner = os.geteuid() if owner is None else owner
-    with _own_folder(root, TRASH, owner, create=create) as folder:
+    with _open_private_folder(root, TRASH, owner, create=create) as folder:
         yield Trash(folder, owner, lock_wait_s)
 
 
-def trash_problem(root: str, owner: int | None = None) -> str | None:
-    """Why this user could not use the trash that is in a root. `owner` is as for `opened_trash`."""
+def find_trash_problem(root: str, owner: int | None = None) -> str | None:
+    """Return why the existing trash of a root cannot be used, or None.
+
+    The trash must belong to `owner`, which defaults to this user.
+    """
     owner = os.geteuid() if owner is None else owner
     with contextlib.suppress(OSError):
-        if problem := _distrust(Path(root, TRASH).lstat(), owner, device_of(Path(root).stat())):
-            return _refusal(f"{root}/{TRASH}", problem)
+        if problem := _explain_if_untrusted(Path(root, TRASH).lstat(), owner, device_of(Path(root).stat())):
+            return _format_untrusted_error(f"{root}/{TRASH}", problem)
     return None
 
 
-def _distrust(status: os.stat_result, owner: int, device: int) -> str | None:
+def _explain_if_untrusted(status: os.stat_result, owner: int, device: int) -> str | None:
+    """Return why a folder with this status cannot be trusted as part of the trash, or None if it can."""
     if not stat.S_ISDIR(status.st_mode):
         return "is a link or a file"
     if status.st_uid != owner:
@@ -169,13 +189,14 @@ def _distrust(status: os.stat_result, owner: int, device: int) -> str | None:
     return "is a mount point" if device_of(status) != device else None
 
 
-def _refusal(name: str, problem: str) -> str:
+def _format_untrusted_error(name: str, problem: str) -> str:
     remedy = "run every node of this root under one user id; if no node made it, move it away"
     return f"{name} {problem}, so it is not used as a trash; {remedy}"
 
 
 @contextlib.contextmanager
-def _own_folder(above: int, name: str, owner: int, *, create: bool) -> Iterator[int]:
+def _open_private_folder(above: int, name: str, owner: int, *, create: bool) -> Iterator[int]:
+    """Open a folder of the trash, check that it belongs to `owner`, and make it private if it is not."""
     try:
         try:
             descriptor = open_directory(above, name.encode(), to_list=True)
@@ -187,21 +208,24 @@ def _own_folder(above: int, name: str, owner: int, *, create: bool) -> Iterator[
             descriptor = open_directory(above, name.encode(), to_list=True)
     except OSError as error:
         found = look(above, name.encode())
-        if found is not None and (problem := _distrust(found, owner, device_of(os.fstat(above)))):
-            raise UntrustedTrashError(error.errno, _refusal(name, problem)) from error
+        if found is not None and (problem := _explain_if_untrusted(found, owner, device_of(os.fstat(above)))):
+            raise UntrustedTrashError(error.errno, _format_untrusted_error(name, problem)) from error
         raise
     with closing(descriptor):
         status = os.fstat(descriptor)
-        if problem := _distrust(status, owner, device_of(status)):
-            raise UntrustedTrashError(errno.EPERM, _refusal(name, problem))
-        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):  # as after `chmod -R`, or Kubernetes' `fsGroup`
-            with contextlib.suppress(OSError):  # a read-only copy can still be listed
+        if problem := _explain_if_untrusted(status, owner, device_of(status)):
+            raise UntrustedTrashError(errno.EPERM, _format_untrusted_error(name, problem))
+        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):  # `chmod -R` or Kubernetes' `fsGroup` may add these bits.
+            with contextlib.suppress(OSError):  # A trash on a read-only mount must still be listable.
                 os.fchmod(descriptor, stat.S_IRWXU)
         yield descriptor
 
 
 class Shard:
-    """An open shard. Its methods raise `OSError`, and those that take the lock also `FenceBusyError`."""
+    """An open shard: one subfolder of the trash, with its own lock.
+
+    Its methods raise `OSError`. Methods that take the lock also raise `FenceBusyError`.
+    """
 
     def __init__(self, descriptor: int, owner: int, lock_wait_s: float) -> None:
         self.descriptor = descriptor
@@ -210,16 +234,20 @@ class Shard:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
+        """Hold the shard's lock during the block. Raises `FenceBusyError` if the lock stays busy or the shard is
+        removed.
+        """
         with closing(open_plain("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
-                _hand_over(lock, self._owner)
+                _chown_lock_file(lock, self._owner)
             until_s = time.monotonic() + self._lock_wait_s
             opened = os.fstat(lock)
             while not try_lock(lock, opened.st_dev):
                 if time.monotonic() >= until_s:
-                    raise LockHeldError(path_of(lock))
+                    raise LockHeldError(descriptor_path(lock))
                 time.sleep(LOCK_POLL_S)
-            if (named := self.look("lock")) is None or named.st_ino != opened.st_ino:
+            current = self.lstat("lock")
+            if current is None or current.st_ino != opened.st_ino:
                 raise FenceBusyError(f"an empty folder in {TRASH} has just been removed")
             yield
 
@@ -227,22 +255,22 @@ class Shard:
         with os.scandir(self.descriptor) as entries:
             return [each.name for each in islice(entries, 2)] == ["lock"]
 
-    def is_spoiled(self, key: str) -> bool:
-        """Whether the purge of the key's folder has begun under its own name."""
-        found = self.look(key) or self.look(f"{key}.{RESTORED}")
-        return found is not None and found.st_mtime == SPOILED_S
+    def is_partly_purged(self, key: str) -> bool:
+        """Return True if the purge of this key's folder has begun in place, without renaming the folder first."""
+        found = self.lstat(key) or self.lstat(f"{key}.{RESTORED}")
+        return found is not None and found.st_mtime == PARTLY_PURGED_MTIME_S
 
-    def names(self) -> list[str]:
+    def list_names(self) -> list[str]:
         return os.listdir(self.descriptor)  # noqa: PTH208 - by descriptor
 
-    def look(self, name: str) -> os.stat_result | None:
+    def lstat(self, name: str) -> os.stat_result | None:
         return look(self.descriptor, name.encode())
 
-    def note(self, key: str) -> Note | None:
-        """None if the key has no note, or a damaged one."""
+    def read_note(self, key: str) -> Note | None:
+        """Return the metadata stored for `key`, or None if it is missing or damaged."""
         for name in (key, f"{key}.{RESTORED}"):
             try:
-                return msgspec.json.decode(self._read(name).removeprefix(_NOTE_PREFIX), type=Note)
+                return msgspec.json.decode(self._read_note_bytes(name).removeprefix(_NOTE_PREFIX), type=Note)
             except FileNotFoundError:
                 continue
             except (ValueError, msgspec.MsgspecError):
@@ -250,72 +278,84 @@ class Shard:
         return None
 
     def put(self, key: str, note: Note, parent: int, name: bytes) -> os.stat_result | None:
-        """Move a thing in, and look at what has arrived. Call it under the lock, for a key that has no thing."""
+        """Move the file `name` from the folder `parent` into the shard, and return its status after the move.
+
+        Call this under the shard's lock, and only for a key that has no trashed file yet.
+        """
         text = _NOTE_PREFIX + msgspec.json.encode(note)
         try:
             try:
-                self._write(key, text)
-            except FileExistsError:  # an earlier attempt came no further
+                self._write_note(key, text)
+            except FileExistsError:  # An earlier attempt wrote the note, but did not move the file.
                 os.unlink(key, dir_fd=self.descriptor)
-                self._write(key, text)
-            move(parent, name, self.descriptor, thing_name(key, note).encode())
+                self._write_note(key, text)
+            move(parent, name, self.descriptor, trash_entry_name(key, note).encode())
         except OSError:
             with contextlib.suppress(OSError):
                 self.drop_note(key)
             raise
-        return self.look(thing_name(key, note))
+        return self.lstat(trash_entry_name(key, note))
 
-    def set_aside(self, key: str, note: Note) -> None:
-        """Free a key. Its thing stays until its time, under a key that no cleanup has. Call it under the lock."""
+    def move_to_random_key(self, key: str, note: Note) -> None:
+        """Move an entry to a new random key, so that `key` can be used again. Call this under the shard's lock.
+
+        The entry stays in the trash until it is due.
+        """
         other = key[:2] + secrets.token_hex(15)
         for part in (note.due_ms, PURGING):
-            if self.look(f"{key}.{part}") is not None:
-                self._write(other, _NOTE_PREFIX + msgspec.json.encode(note))
-                if self.is_spoiled(key):
-                    self._spoil(other)
+            if self.lstat(f"{key}.{part}") is not None:
+                self._write_note(other, _NOTE_PREFIX + msgspec.json.encode(note))
+                if self.is_partly_purged(key):
+                    self._mark_partly_purged(other)
                 rename_no_replace(self.descriptor, f"{key}.{part}".encode(), f"{other}.{part}".encode())
         self.drop_note(key, restored_too=True)
 
     def drop_note(self, key: str, *, restored_too: bool = False) -> None:
-        """Remove a key's note, unless its thing is still here. Call it under the lock."""
-        note = self.note(key)
-        if note is not None and (self.look(thing_name(key, note)) or self.look(f"{key}.{PURGING}")):
+        """Remove a key's note, unless its file or folder is still in the shard. Call this under the shard's lock."""
+        note = self.read_note(key)
+        if note is not None and (self.lstat(trash_entry_name(key, note)) or self.lstat(f"{key}.{PURGING}")):
             return
-        for name in (key, f"{key}.{RESTORED}") if restored_too else (key,):
+        names = (key, f"{key}.{RESTORED}") if restored_too else (key,)
+        for name in names:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self.descriptor)
 
     def purge(
         self, name: str, may_proceed: Callable[[], bool] = lambda: True, on_removed: OnRemoved = lambda _: None
     ) -> bool:
-        """Delete the thing with this name, and its note. False if it was restored or purged meanwhile.
+        """Permanently delete the entry `name` and its note. Returns False if it was already restored or purged.
 
-        Also raises what `empty_tree` raises. No restore then takes what is left of a folder for the whole.
+        This also raises the errors of `empty_tree`. A folder is marked before it is emptied, so after such an error a
+        restore does not mistake the remains for the whole folder.
         """
         key = name.partition(".")[0]
         status = self.begin_purge(name, on_removed)
         if status is None or not stat.S_ISDIR(status.st_mode):
             return status is not None
-        remains = name if self.look(name) is not None else f"{key}.{PURGING}"
-        with contextlib.suppress(FileNotFoundError):  # another process has finished it
+        remains = name if self.lstat(name) is not None else f"{key}.{PURGING}"
+        with contextlib.suppress(FileNotFoundError):  # Another process may have finished the purge.
             device = device_of(os.fstat(self.descriptor))
             try:
                 empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
             except PermissionError as error:
-                problem = with_trash_advice(str(error.strerror), f"{path_of(self.descriptor)}/{remains}")
+                problem = add_trash_permission_advice(
+                    str(error.strerror), f"{descriptor_path(self.descriptor)}/{remains}"
+                )
                 raise PermissionError(error.errno, problem) from error
             os.rmdir(remains, dir_fd=self.descriptor)
-        if self.look(remains) or self.look(f"{key}.{PURGING}"):
+        if self.lstat(remains) or self.lstat(f"{key}.{PURGING}"):
             raise FenceBusyError("another process is still purging it")
         with self.locked():
             self.drop_note(key)
         return True
 
     def begin_purge(self, name: str, on_removed: OnRemoved) -> os.stat_result | None:
-        """Delete a file, or mark a folder as partly purged. Return what was there."""
+        """Delete a trashed file, or mark a trashed folder as partly purged. Return its status, or None if it is
+        missing.
+        """
         key = name.partition(".")[0]
         with self.locked():
-            status = self.look(name)
+            status = self.lstat(name)
             if status is not None and not stat.S_ISDIR(status.st_mode):
                 os.unlink(name, dir_fd=self.descriptor)
                 on_removed(status)
@@ -326,19 +366,22 @@ class Shard:
                 except OSError as error:
                     if error.errno not in NO_ROOM:
                         raise
-                    self._spoil(key)
+                    self._mark_partly_purged(key)
         return status
 
-    def _spoil(self, key: str) -> None:
+    def _mark_partly_purged(self, key: str) -> None:
         for name in (key, f"{key}.{RESTORED}"):
             with contextlib.suppress(FileNotFoundError):
-                os.utime(name, (SPOILED_S, SPOILED_S), dir_fd=self.descriptor, follow_symlinks=False)
+                os.utime(
+                    name, (PARTLY_PURGED_MTIME_S, PARTLY_PURGED_MTIME_S), dir_fd=self.descriptor, follow_symlinks=False
+                )
 
-    def _write(self, name: str, text: bytes) -> None:
+    def _write_note(self, name: str, text: bytes) -> None:
+        """Store a note as the target of a symbolic link, or in a regular file if such a link cannot be created."""
         try:
             os.symlink(text, name, dir_fd=self.descriptor)
         except OSError as error:
-            if error.errno not in _NO_LINK:  # XFS takes links of 1,023 bytes, and some file systems none
+            if error.errno not in _NO_LINK:  # XFS limits links to 1,023 bytes, and some file systems have no links.
                 raise
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FILE_FLAGS
             with os.fdopen(os.open(name, flags, 0o600, dir_fd=self.descriptor), "wb") as file:
@@ -346,7 +389,7 @@ class Shard:
                 file.flush()
                 os.fsync(file.fileno())
 
-    def _read(self, name: str) -> bytes:
+    def _read_note_bytes(self, name: str) -> bytes:
         try:
             return os.readlink(name.encode(), dir_fd=self.descriptor)
         except OSError as error:
@@ -356,23 +399,28 @@ class Shard:
             return os.read(file, NOTE_BYTES_MAX)
 
 
-def thing_path(root: str, name: str) -> str:
+def trash_entry_path(root: str, name: str) -> str:
+    """Return the absolute path of the trash entry `name` in the root at the path `root`."""
     return f"{root}/{TRASH}/{name[:2]}/{name}"
 
 
-def thing_name(key: str, note: Note) -> str:
+def trash_entry_name(key: str, note: Note) -> str:
+    """Return the name under which a file is stored in the trash: its key, a dot, and its due time."""
     return f"{key}.{note.due_ms}"
 
 
 def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool = False) -> None:
-    """Move a thing to another folder, and replace nothing. `by_link` is as for `rename_no_replace`."""
+    """Move a file or folder between two open folders, without overwriting anything.
+
+    Set `by_link` only if nobody else can replace `old` (see `rename_no_replace`).
+    """
     try:
         rename_no_replace(source, old, new, into=destination, by_link=by_link)
     except PermissionError:
         status = look(source, old)
         if status is None or not stat.S_ISDIR(status.st_mode) or status.st_mode & stat.S_IWUSR:
             raise
-        # Moving a folder rewrites its `..`, so a read-only one must be writable for a moment, if it is this user's.
+        # Moving a folder rewrites its `..` entry, so make a read-only folder writable briefly. Only its owner can.
         with closing(open_directory(source, old)) as folder:
             itself = Path(f"/proc/self/fd/{folder}")
             itself.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
@@ -382,8 +430,16 @@ def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool
                 itself.chmod(stat.S_IMODE(status.st_mode))
 
 
-def _hand_over(lock: int, owner: int) -> None:
-    """Give a lock that root may just have created to the trash's owner. A hard link to another file is none."""
+def _chown_lock_file(lock: int, owner: int) -> None:
+    """Change the owner of a lock file, which the superuser may just have created, to the trash's owner.
+
+    The checks make sure that the file is really a lock file, and not a hard link to some other file.
+    """
     status = os.fstat(lock)
-    if status.st_uid != owner and status.st_size == 0 and status.st_nlink == 1 and path_of(lock).endswith("/lock"):
+    if (
+        status.st_uid != owner
+        and status.st_size == 0
+        and status.st_nlink == 1
+        and descriptor_path(lock).endswith("/lock")
+    ):
         os.fchown(lock, owner, -1)

@@ -1,11 +1,11 @@
-"""File system access below a root, by descriptors only: open folders, identify files, rename, empty directories.
+"""Descriptor-based file system access below a root: opening folders, identifying files, renaming, and emptying.
 
 Invariants:
 
-- No step follows a symbolic link.
-- No step leaves the root's device, nor its mount where the kernel has `openat2`.
-- A folder that was checked is used by its descriptor, so replacing its path has no effect.
-- On NFS the server is asked for each folder on the way, and for each thing that is found.
+- No operation follows a symbolic link.
+- No operation leaves the root's device. If the kernel has `openat2`, none leaves the root's mount either.
+- A folder that was checked is then used through its descriptor, so replacing its path has no effect.
+- On NFS, the client's cache is bypassed for each folder in a path, and for each file that is found.
 - Every descriptor is closed.
 
 Must not know: claims, tokens.
@@ -44,7 +44,7 @@ from garbagetruck.cluster.handlers.interface import ObservationError
 #   the same device is not.
 
 _RENAME_NOREPLACE = 1
-_SYSCALL_OPENAT2 = 437  # the same number on every architecture
+_SYSCALL_OPENAT2 = 437  # This system call has the same number on every architecture.
 _RESOLVE_NO_XDEV = 0x01
 _RESOLVE_NO_MAGICLINKS = 0x02
 _RESOLVE_NO_SYMLINKS = 0x04
@@ -54,7 +54,7 @@ _UNSUPPORTED = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 _AT_FDCWD = -100
 _DIRECTORY_FLAGS = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC if IS_LINUX else 0
 _OPEN_HOW = struct.Struct("=QQQ")
-"""`struct open_how` of openat2(2): flags, mode and resolve."""
+"""The layout of `struct open_how` for openat2(2): flags, mode and resolve."""
 
 
 @functools.cache
@@ -71,10 +71,11 @@ def _renameat2() -> Callable[..., int] | None:
 def rename_no_replace(
     directory: int, old: bytes, new: bytes, *, into: int | None = None, by_link: bool = False
 ) -> None:
-    """Rename; raise `FileExistsError` when `new` exists, `FileNotFoundError` when `old` does not.
+    """Rename `old` to `new` without overwriting. Raises `FileExistsError` or `FileNotFoundError`.
 
-    `directory` is a descriptor, and so is `into`, if `new` lies in another one. Both names have no slash. `by_link`
-    says that nobody else can replace `old`. The fallback may then link and unlink it, which overwrites nothing.
+    Both names are single segments in the open folder `directory`. If the descriptor `into` is given, `new` is in that
+    folder instead. Set `by_link` only if nobody else can replace `old`. The fallback for systems without
+    `RENAME_NOREPLACE` may then use link and unlink, which cannot overwrite anything.
     """
     into = directory if into is None else into
     call = _renameat2()
@@ -87,7 +88,7 @@ def rename_no_replace(
     if by_link:
         try:
             os.link(old, new, src_dir_fd=directory, dst_dir_fd=into, follow_symlinks=False)
-        except OSError as error:  # it may be a folder, or a file system without hard links
+        except OSError as error:  # Linking fails for a folder, and on file systems without hard links.
             if not isinstance(error, PermissionError) and error.errno not in _UNSUPPORTED:
                 raise
         else:
@@ -100,7 +101,7 @@ def rename_no_replace(
 
 @functools.cache
 def has_openat2() -> bool:
-    """Whether this process may call openat2: an older kernel has not got it, a container's filter may forbid it."""
+    """Return True if this process can call openat2. Older kernels lack it, and a seccomp filter may forbid it."""
     descriptor = _openat2(_AT_FDCWD, b".", O_PATH | _DIRECTORY_FLAGS)
     if descriptor < 0:
         return False
@@ -115,11 +116,10 @@ def _openat2(directory: int, name: bytes, flags: int) -> int:
 
 
 def open_directory(directory: int, name: bytes, *, to_list: bool = False) -> int:
-    """Open the directory `name` of `directory`; the caller closes the descriptor.
+    """Open the subdirectory `name` of `directory`, and return a descriptor that the caller must close.
 
-    Without `to_list` the descriptor serves to walk on only, which needs no permission to read. Raises
-    `FileNotFoundError`; `NotADirectoryError` for anything else than a directory, a symbolic link included; `OSError`
-    with `EXDEV` for a mount point.
+    Without `to_list`, the descriptor can only be used for path lookups, which needs no read permission. Raises
+    `FileNotFoundError`, `NotADirectoryError` (also for a symbolic link), or `OSError` with `EXDEV` for a mount point.
     """
     flags = _DIRECTORY_FLAGS | (os.O_RDONLY if to_list else O_PATH)
     if not has_openat2():
@@ -134,7 +134,7 @@ def open_directory(directory: int, name: bytes, *, to_list: bool = False) -> int
 # -- Identities and fingerprints ---------------------------------------------------------------------------------------
 
 FINGERPRINT_BYTES = 8
-_LASTING = attrgetter("st_dev", "st_ino", "st_size", "st_mtime_ns")
+_UNCHANGED_BY_RENAME = attrgetter("st_dev", "st_ino", "st_size", "st_mtime_ns")
 _TYPES = {
     stat.S_IFREG: "file",
     stat.S_IFDIR: "directory",
@@ -146,71 +146,80 @@ _TYPES = {
 }
 
 
-def type_of(status: os.stat_result) -> str:
+def describe_file_type(status: os.stat_result) -> str:
     return _TYPES.get(stat.S_IFMT(status.st_mode), "unknown")
 
 
 def identity(status: os.stat_result, ctime_ns: int | None = None) -> str:
-    """The text that a claim commits: `device:inode:size:mtime_ns:ctime_ns:type`.
+    """Return a file's identity, as committed with a claim: `device:inode:size:mtime_ns:ctime_ns:type`.
 
-    Most file systems reuse inodes at once, and a copy can keep size and mtime. Nobody can set ctime, so it
+    Most file systems reuse inodes immediately, and a copy can keep the size and mtime. Nobody can set the ctime, so it
     distinguishes a re-created file even then.
     """
     ctime_ns = status.st_ctime_ns if ctime_ns is None else ctime_ns
-    return f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}:{ctime_ns}:{type_of(status)}"
+    return (
+        f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}:{ctime_ns}:{describe_file_type(status)}"
+    )
 
 
-def is_of_file(identity: str) -> bool:
-    """Whether an identity is that of a regular file."""
+def is_file_identity(identity: str) -> bool:
+    """Return True if an identity string describes a regular file."""
     return identity.endswith(":file")
 
 
 def is_same_after_rename(before: os.stat_result, after: os.stat_result) -> bool:
-    """Whether a rename moved the expected file. Ignores ctime, which a rename changes."""
-    return _LASTING(before) == _LASTING(after) and stat.S_IFMT(before.st_mode) == stat.S_IFMT(after.st_mode)
+    """Return True if two statuses describe the same unmodified file. This ignores the ctime, which a rename changes."""
+    return _UNCHANGED_BY_RENAME(before) == _UNCHANGED_BY_RENAME(after) and stat.S_IFMT(before.st_mode) == stat.S_IFMT(
+        after.st_mode
+    )
 
 
 def fingerprint(status: os.stat_result, device: int = 0) -> bytes:
-    """`FINGERPRINT_BYTES` by which a later attempt recognises what an earlier one has renamed.
+    """Return a short hash by which a later attempt can recognize the file or directory that an earlier one renamed.
 
-    Emptying a directory changes its size and mtime, so only its inode counts. Each machine gives a shared disk another
-    device number, so `device` is only for reading the fingerprints of version 0.1, which included it.
+    Emptying a directory changes its size and mtime, so for a directory only the inode counts. The device number is
+    normally left at 0, because it differs between machines that share a disk. Pass `device` only to match fingerprints
+    of version 0.1, which included it.
     """
     content = "" if stat.S_ISDIR(status.st_mode) else f"{status.st_size}, {status.st_mtime_ns}, "
-    text = f"({device}, {status.st_ino}, {content}'{type_of(status)}')"  # other versions read it: it must not change
+    # Other versions compare against the stored hash, so this format must not change.
+    text = f"({device}, {status.st_ino}, {content}'{describe_file_type(status)}')"
     return hashlib.blake2b(text.encode(), digest_size=FINGERPRINT_BYTES).digest()
 
 
 # -- Opening and emptying folders --------------------------------------------------------------------------------------
 
 LISTED_MAX = 10_000
-"""How many subfolders of one folder are kept in memory. The folder is listed again when those are gone."""
+"""The most subfolder names of one folder to keep in memory. The folder is listed again once those are removed."""
 SHOWN_CHARACTERS_MAX = 120
-"""An error shows this much of the end of a path within a directory."""
+"""The maximum length of a path in an error message. Only the end of a longer path is shown."""
 
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _STILL_OPEN = re.compile(rb"\.(nfs|fuse_hidden)[0-9a-f]{16,}")
-"""NFS and FUSE keep a deleted file under such a name. NFS refuses to unlink it, and FUSE gives it another such name."""
+"""Matches the names under which NFS and FUSE keep a file that was deleted while it is still open.
+
+NFS refuses to unlink such a file, and FUSE only renames it to another such name.
+"""
 
 RootIdentity = tuple[int, int]
-"""(device, inode) of a root."""
+"""The device and inode numbers of a root folder."""
 OnRemoved = Callable[[os.stat_result], None]
-"""Gets the status that a thing had just before it was removed."""
+"""A callback that is called after each removal, with the status that the removed entry had."""
 
 
 class ForbiddenError(ObservationError):
-    """The target, or a folder above it, must not be touched, and a retry would not help. `str()` says why."""
+    """Raised when the target, or a folder above it, must not be touched. A retry would not help."""
 
     def __init__(self, error: str) -> None:
         super().__init__(error, retryable=False, of_target=True)
 
 
 class RootChangedError(ObservationError):
-    """The root's path does not lead to the expected folder, or that folder cannot be used. `str()` says which."""
+    """Raised when a root's path does not lead to the expected folder, or that folder cannot be used."""
 
 
 class StoppedError(Exception):
-    """The attempt may not proceed: its time is over, or this node does not lead any more."""
+    """Raised when an attempt must stop, because its time is up or this node has lost leadership."""
 
 
 def device_of(status: os.stat_result) -> int:
@@ -218,22 +227,24 @@ def device_of(status: os.stat_result) -> int:
 
 
 def identify_root(root: str | int) -> RootIdentity:
-    """Look at a root, by path or descriptor. Raises `OSError`."""
+    """Return the device and inode of a root, given its path or descriptor. Raises `OSError`."""
     status = os.stat(root)  # noqa: PTH116 - it may be a descriptor
     return device_of(status), status.st_ino
 
 
 class Folders:
-    """Opens folders below a root, and caches the last one. Used by one thread, as a context manager.
+    """Opens folders below a root, and caches the most recent one. Use it in one thread, as a context manager.
 
-    Consecutive targets often share a folder, and opening it is half of the work. A cached folder may have moved since,
-    so a caller that does not find its file there looks again in a `fresh` one.
+    Consecutive targets often share a folder, and opening the folder is half of the work. The cached folder may have
+    been moved, so a caller that does not find its file there must reopen the folder and check again (see `fresh`).
     """
 
     __slots__ = ("_confirm", "_descriptor", "_expected", "_parents", "_root", "_top", "fresh")
 
     def __init__(self, root: Root, expected: RootIdentity, confirm: Callable[[int], None] | None = None) -> None:
-        """`confirm` gets the open root before its first use, and may raise `RootChangedError`."""
+        """If `confirm` is given, it is called with the open root before its first use, and may raise
+        `RootChangedError`.
+        """
         self._confirm = confirm
         self._root = root
         self._expected = expected
@@ -241,26 +252,26 @@ class Folders:
         self._descriptor: int | None = None
         self._top: int | None = None
         self.fresh = False
-        """Whether the last call of `opened` opened its folder, and did not use the cache."""
+        """True if the last call of `opened` opened its folder from the disk, and False if it used the cache."""
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.forget()
+        self.clear_cache()
 
-    def has_open(self, parents: list[bytes]) -> bool:
-        """Whether `opened` would use the cache."""
+    def is_cached(self, parents: list[bytes]) -> bool:
+        """Return True if the folder that `parents` lead to is the cached one."""
         return self._descriptor is not None and parents == self._parents
 
     def opened(self, parents: list[bytes]) -> int | None:
-        """The folder below the root that `parents` lead to; None when it does not exist. Valid until the next call.
+        """Return a descriptor of the folder that `parents` lead to from the root, or None if the folder does not exist.
 
-        Raises `RootChangedError`, `ForbiddenError`, `OSError`.
+        The descriptor is valid until the next call. Raises `RootChangedError`, `ForbiddenError` or `OSError`.
         """
-        self.fresh = not self.has_open(parents)
+        self.fresh = not self.is_cached(parents)
         if self.fresh:
-            self.forget()
+            self.clear_cache()
             if is_nfs(self._expected[0]):
                 refresh_path(Path(self._root.configured, *map(os.fsdecode, parents)))
             self._descriptor = _open_folder(self.root(), self._expected[0], parents)
@@ -268,7 +279,10 @@ class Folders:
         return self._descriptor
 
     def root(self) -> int:
-        """The root itself. Valid as long as the folder that `opened` returned. Raises `RootChangedError`, `OSError`."""
+        """Return a descriptor of the root, which is valid until the cached folder is closed or replaced.
+
+        Raises `RootChangedError` or `OSError`.
+        """
         if self._top is None:
             self._top = _open_root(self._root, self._expected)
         if self._confirm is not None:
@@ -276,8 +290,8 @@ class Folders:
             self._confirm = None
         return self._top
 
-    def forget(self) -> None:
-        """Close the cached folder."""
+    def clear_cache(self) -> None:
+        """Close the cached folder and the root's descriptor."""
         descriptors = {self._descriptor, self._top}
         self._descriptor = None
         self._top = None
@@ -300,16 +314,17 @@ def _open_root(root: Root, expected: RootIdentity) -> int:
 
 
 def _open_folder(root: int, device: int, parents: list[bytes]) -> int | None:
-    """Without `parents` it is `root` itself."""
+    """Open the folder that `parents` lead to, or return None if it is missing. With no `parents`, return `root`."""
     if len(parents) > 1 and has_openat2():
-        # The kernel refuses links and mount points anywhere on the way. If it does, the walk below finds out which.
+        # Try the whole path in one call. The kernel refuses any link or mount point in it, and the loop below then
+        # finds the segment that is responsible.
         with contextlib.suppress(OSError, ForbiddenError):
-            if (folder := step(root, b"/".join(parents), device)) is not None:
+            if (folder := open_subfolder(root, b"/".join(parents), device)) is not None:
                 return folder
     descriptor = root
     for name in parents:
         try:
-            below = step(descriptor, name, device)
+            below = open_subfolder(descriptor, name, device)
         finally:
             if descriptor != root:
                 os.close(descriptor)
@@ -320,25 +335,36 @@ def _open_folder(root: int, device: int, parents: list[bytes]) -> int | None:
 
 
 def _check_root(descriptor: int, root: Root, expected: RootIdentity) -> None:
-    # The kernel's path has no link in it. If it is the configured one, that need not be resolved name by name.
-    resolved = root.configured == root.real and path_of(descriptor) == root.real
-    if identify_root(descriptor) != expected or not (resolved or os.path.realpath(root.configured) == root.real):
+    """Raise `RootChangedError` unless the open folder is the expected root, and the configured path still leads to
+    it.
+    """
+    # The path that the kernel reports contains no links. If it equals the configured path, `realpath` can be skipped.
+    has_no_links = root.configured == root.real and descriptor_path(descriptor) == root.real
+    if identify_root(descriptor) != expected or not (has_no_links or os.path.realpath(root.configured) == root.real):
         raise RootChangedError(f"the root is another folder now: {root.configured} has just changed")
 
 
-def path_of(descriptor: int) -> str:
-    """Ask the kernel for the current path of an open file."""
+def descriptor_path(descriptor: int) -> str:
+    """Return the current path of an open descriptor, as the kernel reports it."""
     return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115 - a Path costs more than the call
 
 
 def has_moved(folder: int, real: Path) -> bool:
-    """Whether another NFS client has taken an open folder away from its path. `path_of` cannot tell that."""
+    """Return True if an open folder is no longer at the path `real`, for example because another NFS client moved it.
+
+    The path that the local kernel reports for the descriptor does not show such a move.
+    """
     refresh_path(real)
-    return not (real.resolve() == real and is_there(real) and os.path.samestat(real.stat(), os.fstat(folder)))
+    if real.resolve() != real or not is_there(real):
+        return True
+    return not os.path.samestat(real.stat(), os.fstat(folder))
 
 
-def step(directory: int, name: bytes, device: int) -> int | None:
-    """Open a folder to walk on; None when there is none. Raises `ForbiddenError` for a link or a mount point."""
+def open_subfolder(directory: int, name: bytes, device: int) -> int | None:
+    """Open the subfolder `name` for path lookups, or return None if there is no such folder.
+
+    Raises `ForbiddenError` if it is a symbolic link or a mount point.
+    """
     try:
         below = open_directory(directory, name)
     except FileNotFoundError:
@@ -346,20 +372,25 @@ def step(directory: int, name: bytes, device: int) -> int | None:
     except NotADirectoryError:
         found = look(directory, name)
         if found is not None and stat.S_ISLNK(found.st_mode):
-            raise ForbiddenError(f"{_shown(name)} on the way is a symbolic link; links are never followed") from None
-        return None  # below a file there is nothing
+            raise ForbiddenError(
+                f"{_quote_name(name)} on the way is a symbolic link; links are never followed"
+            ) from None
+        return None  # `name` is a file, so no path below it exists.
     except OSError as error:
         if error.errno == errno.EXDEV:
-            raise ForbiddenError(mount_refusal(name)) from None
+            raise ForbiddenError(format_mount_error(name)) from None
         raise
     if device_of(os.fstat(below)) != device:
         os.close(below)
-        raise ForbiddenError(mount_refusal(name))
+        raise ForbiddenError(format_mount_error(name))
     return below
 
 
 def look(directory: int, name: bytes, *, refresh: bool = True) -> os.stat_result | None:
-    """Look at a thing in a folder without following it; None when there is none."""
+    """Return the `lstat` result of `name` in an open folder, or None if it does not exist.
+
+    On NFS, the client's cache is bypassed unless `refresh` is False.
+    """
     try:
         status = os.stat(name, dir_fd=directory, follow_symlinks=False)
         if not (refresh and is_nfs(status.st_dev)):
@@ -371,27 +402,33 @@ def look(directory: int, name: bytes, *, refresh: bool = True) -> os.stat_result
 
 
 def check_removable(status: os.stat_result, parent: int, name: bytes, device: int, *, directories: bool) -> None:
-    """Raise `ForbiddenError` unless the thing is a file, or a directory where `directories` allows it.
+    """Raise `ForbiddenError` unless the target is a regular file, or is a directory and `directories` allows those.
 
-    A drawn name had no meaning before its lease, so a link, pipe or socket that its program put there goes, too.
+    A link, pipe or socket may also be removed if it has a random temporary name (`DRAWN_NAME`). Such a name did not
+    exist before its lease, so the holder's program must have created the entry. A mount point is always refused.
     """
-    if device_of(status) != device and not _is_in_layer(status, parent, name, device):
-        raise ForbiddenError(mount_refusal(name))
+    if device_of(status) != device and not _is_overlayfs_file(status, parent, name, device):
+        raise ForbiddenError(format_mount_error(name))
     if stat.S_ISDIR(status.st_mode):
         if not directories:
             remedy = "to remove directories with all that is in them, set its option `directories` to true, and retry"
-            message = f"{_shown(name)} is a directory, and this handler removes files only; {remedy}"
+            message = f"{_quote_name(name)} is a directory, and this handler removes files only; {remedy}"
             raise ForbiddenError(message)
     elif not (stat.S_ISREG(status.st_mode) or DRAWN_NAME.search(os.fsdecode(name))):
-        raise ForbiddenError(f"{_shown(name)} is a {type_of(status)}; only files and directories are removed")
+        raise ForbiddenError(
+            f"{_quote_name(name)} is a {describe_file_type(status)}; only files and directories are removed"
+        )
 
 
-def _is_in_layer(status: os.stat_result, parent: int, name: bytes, device: int) -> bool:
-    """Whether a thing of another device is a file of overlayfs, which shows its layer's, and is no mount point."""
+def _is_overlayfs_file(status: os.stat_result, parent: int, name: bytes, device: int) -> bool:
+    """Return True if an entry's device differs from the root's only because it is a file on overlayfs.
+
+    overlayfs reports the device of the underlying layer for a file. This returns False for a real mount point.
+    """
     if os.major(device) != 0 or stat.S_ISDIR(status.st_mode):
         return False
     if not has_openat2():
-        return True  # the kernel refuses to rename a mount point
+        return True  # This is safe even for a mount point, because the kernel refuses to rename one.
     descriptor = _openat2(parent, name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     if descriptor < 0:
         return ctypes.get_errno() != errno.EXDEV
@@ -399,19 +436,25 @@ def _is_in_layer(status: os.stat_result, parent: int, name: bytes, device: int) 
     return True
 
 
-def subvolume_within(directory: str, device: int, goes_on: Callable[[], bool]) -> str | None:
-    """A folder of another device below a real path. No table of mounts lists the subvolumes of btrfs."""
+def find_subvolume(directory: str, device: int, should_continue: Callable[[], bool]) -> str | None:
+    """Return a folder below `directory` that is on a different device, or None if none is found in time.
+
+    This finds btrfs subvolumes, which the mount table does not list. The search ends when `should_continue` is False.
+    """
     folders = [directory]
-    while folders and goes_on():
-        with contextlib.suppress(OSError), pinned(folder := folders.pop()) as held, os.scandir(held) as entries:
-            for entry in (each for each in entries if each.is_dir(follow_symlinks=False)):
+    while folders and should_continue():
+        folder = folders.pop()
+        with contextlib.suppress(OSError), pinned(folder) as held, os.scandir(held) as entries:
+            for entry in entries:
+                if not entry.is_dir(follow_symlinks=False):
+                    continue
                 if device_of(entry.stat(follow_symlinks=False)) != device:
                     return f"{folder}/{entry.name}"
                 folders.append(f"{folder}/{entry.name}")
     return None
 
 
-def empty_tree(  # noqa: PLR0917 - it was released with six
+def empty_tree(  # noqa: PLR0917 - a released version takes six positional arguments
     directory: int,
     name: bytes,
     inode: int,
@@ -420,35 +463,41 @@ def empty_tree(  # noqa: PLR0917 - it was released with six
     on_removed: OnRemoved,
     within: str = "",
 ) -> None:
-    """Remove all that is in a directory, but not the directory. Links in it are removed, not followed.
+    """Remove the contents of the directory `name`, but not the directory. Symbolic links are removed, not followed.
 
-    `inode` is that of the directory to empty; another one is left alone. Asks `may_proceed` before each removal, and
-    calls `on_removed` after it. An entry that cannot be removed is passed over, and the first one is named by an
-    `OSError` at the end. Also raises `StoppedError` and `ForbiddenError`. What was removed stays removed.
+    Nothing is removed unless the directory has the given `inode`. `may_proceed` is called before each removal, and
+    `on_removed` after it. An entry that cannot be removed is skipped, and an `OSError` at the end names the first such
+    entry. Also raises `StoppedError` and `ForbiddenError`. Nothing is rolled back after an error.
 
-    Root stops in a folder that a user has moved out of the real path `within`, by default that of `directory`.
+    When running as the superuser, this stops if a user moves the current folder out of the real path `within`, which
+    defaults to the path of `directory`.
     """
-    with _entered(directory, name, device) as top:
+    with _enter_subfolder(directory, name, device) as top:
         if os.fstat(top).st_ino == inode:
-            _Emptying(device, may_proceed, on_removed, f"{within or path_of(directory)}/" if is_root() else "").run(top)
+            required_prefix = f"{within or descriptor_path(directory)}/" if is_root() else ""
+            _TreeRemover(device, may_proceed, on_removed, required_prefix).run(top)
 
 
 @dataclass(slots=True)
 class _Level:
-    """A folder between the top of a directory and the folder that is being emptied."""
+    """The traversal state of one folder on the path from the top directory down to the folder being emptied."""
 
     name: bytes
     inode: int
     listed: bool = False
-    """Whether it has been listed to its end."""
+    """True once the folder has been listed completely."""
     subfolders: list[bytes] = field(default_factory=list)
-    """Listed, and not entered yet."""
-    left: set[bytes] = field(default_factory=set)
-    """Subfolders that could not be removed."""
+    """The subfolders that have been listed, but not yet entered."""
+    unremovable: set[bytes] = field(default_factory=set)
+    """The subfolders that could not be removed."""
 
 
-class _Emptying:
-    """One depth-first walk. Only the current folder is open, so any depth works: the way up is `..`, and is checked."""
+class _TreeRemover:
+    """A depth-first traversal that removes the contents of one directory.
+
+    Only the current folder is kept open, so any depth works. The traversal returns to a parent through `..`, and checks
+    that it has reached the expected folder.
+    """
 
     def __init__(self, device: int, may_proceed: Callable[[], bool], on_removed: OnRemoved, within: str) -> None:
         self._within = within
@@ -468,7 +517,7 @@ class _Emptying:
                 if level.subfolders:
                     self._descend(level.subfolders.pop())
                 elif not level.listed:
-                    self._list(level)
+                    self._remove_files_and_list_subfolders(level)
                 elif len(self._levels) > 1:
                     self._ascend()
                 else:
@@ -478,81 +527,87 @@ class _Emptying:
         if self._first_error is not None:
             raise self._first_error
 
-    def _list(self, level: _Level) -> None:
-        """Remove the files of the current folder, and note its subfolders."""
+    def _remove_files_and_list_subfolders(self, level: _Level) -> None:
+        """Remove the files in the current folder, and add its subfolders to `level`."""
         with os.scandir(self._current) as entries:
             for entry in entries:
                 name = os.fsencode(entry.name)
                 if not entry.is_dir(follow_symlinks=False):
                     self._remove(name, os.unlink)
                     if _STILL_OPEN.fullmatch(name):
-                        problem = f"{self._path(name)} was still open when it was deleted; let its program close it"
+                        problem = (
+                            f"{self._format_path(name)} was still open when it was deleted; let its program close it"
+                        )
                         self._first_error = OSError(errno.EBUSY, problem)
-                elif name not in level.left:
+                elif name not in level.unremovable:
                     level.subfolders.append(name)
                     if len(level.subfolders) == LISTED_MAX:
                         return
         level.listed = True
 
     def _descend(self, name: bytes) -> None:
-        self._check_turn()
+        self._check_may_proceed()
         try:
-            with _entered(self._current, name, self._device) as below:
-                self._move_to(_open_to_empty(below))
+            with _enter_subfolder(self._current, name, self._device) as below:
+                self._change_folder(_open_to_empty(below))
         except OSError as error:
-            self._remove_folder(name, error)  # an empty folder can be removed without being opened
+            self._remove_folder(name, error)  # An empty folder can be removed even if it cannot be opened.
         else:
             self._levels.append(_Level(name, os.fstat(self._current).st_ino))
 
     def _ascend(self) -> None:
         name = self._levels.pop().name
-        self._move_to(os.open("..", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._current))
+        self._change_folder(os.open("..", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._current))
         status = os.fstat(self._current)
         if (device_of(status), status.st_ino) != (self._device, self._levels[-1].inode):
-            raise OSError(errno.EBUSY, f"{self._path(name)} was moved while it was being emptied")
+            raise OSError(errno.EBUSY, f"{self._format_path(name)} was moved while it was being emptied")
         self._remove_folder(name)
 
-    def _check_turn(self) -> None:
+    def _check_may_proceed(self) -> None:
         if not self._may_proceed():
             raise StoppedError
-        with contextlib.suppress(OSError):  # the kernel tells no path of more than 4,095 bytes
-            if self._within and not path_of(self._current).startswith(self._within):
+        with contextlib.suppress(OSError):  # The kernel cannot report a path that is longer than 4,095 bytes.
+            if self._within and not descriptor_path(self._current).startswith(self._within):
                 raise ForbiddenError("a folder was moved out of the root while it was being emptied")
 
-    def _move_to(self, descriptor: int) -> None:
+    def _change_folder(self, descriptor: int) -> None:
         former = self._current
         self._current = descriptor
         os.close(former)
 
     def _remove_folder(self, name: bytes, cause: OSError | None = None) -> None:
         if not self._remove(name, os.rmdir, cause):
-            self._levels[-1].left.add(name)
+            self._levels[-1].unremovable.add(name)
 
     def _remove(self, name: bytes, remove: Callable[..., None], cause: OSError | None = None) -> bool:
-        """Return whether the entry is gone. If it is not, `cause` is the better explanation."""
+        """Remove an entry of the current folder by calling `remove`, and return True if the entry is gone.
+
+        The first failure is saved for `run` to raise. If `cause` is given, it is reported instead of the error from
+        `remove`.
+        """
         try:
             status = os.stat(name, dir_fd=self._current, follow_symlinks=False)
-            self._check_turn()
+            self._check_may_proceed()
             remove(name, dir_fd=self._current)
         except FileNotFoundError:
-            return True  # an earlier attempt may still be running
+            return True  # An earlier attempt that is still running may have removed the entry.
         except OSError as error:
             if self._first_error is None:
                 cause = cause or error
-                self._first_error = OSError(cause.errno, f"cannot remove {self._path(name)}: {cause.strerror}")
+                self._first_error = OSError(cause.errno, f"cannot remove {self._format_path(name)}: {cause.strerror}")
             return False
         if not _STILL_OPEN.fullmatch(name):
             self._on_removed(status)
         return True
 
-    def _path(self, name: bytes) -> str:
-        return _shown(b"/".join([*(level.name for level in self._levels[1:]), name]))
+    def _format_path(self, name: bytes) -> str:
+        return _quote_name(b"/".join([*(level.name for level in self._levels[1:]), name]))
 
 
-def _entered(directory: int, name: bytes, device: int) -> contextlib.AbstractContextManager[int]:
+def _enter_subfolder(directory: int, name: bytes, device: int) -> contextlib.AbstractContextManager[int]:
     if is_nfs(device):
         refresh_name(name, directory)
-    descriptor = step(directory, name, device)
+    descriptor = open_subfolder(directory, name, device)
     if descriptor is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     return closing(descriptor)
@@ -560,6 +615,7 @@ def _entered(directory: int, name: bytes, device: int) -> contextlib.AbstractCon
 
 @contextlib.contextmanager
 def closing(descriptor: int) -> Iterator[int]:
+    """Yield a file descriptor, and close it when the block ends."""
     try:
         yield descriptor
     finally:
@@ -567,21 +623,21 @@ def closing(descriptor: int) -> Iterator[int]:
 
 
 def _open_to_empty(folder: int) -> int:
-    """Open a folder for listing. If it is this user's own and read-only, make it writable first."""
+    """Open a folder for listing. If this user owns the folder but lacks permissions on it, grant them first."""
     status = os.fstat(folder)
     if status.st_mode & stat.S_IRWXU != stat.S_IRWXU:
-        # A descriptor opened with O_PATH takes no fchmod; its name under /proc leads to the same folder.
-        with contextlib.suppress(PermissionError):  # only the storage knows which folders count as this user's
+        # `fchmod` does not accept an O_PATH descriptor, but the descriptor's path under /proc reaches the same folder.
+        with contextlib.suppress(PermissionError):  # Just try, since the file system may map owners differently.
             Path(f"/proc/self/fd/{folder}").chmod(stat.S_IMODE(status.st_mode) | stat.S_IRWXU)
     return open_directory(folder, b".", to_list=True)
 
 
-def mount_refusal(name: bytes) -> str:
-    """The reason for not entering a mount point."""
+def format_mount_error(name: bytes) -> str:
+    """Format the error for a path that is a mount point, or is on a different device than its root."""
     remedy = "those are never entered, so unmount it, or remove it yourself if it is a subvolume"
-    return f"{_shown(name)} lies on another device than its root, or is a mount point; {remedy}"
+    return f"{_quote_name(name)} lies on another device than its root, or is a mount point; {remedy}"
 
 
-def _shown(name: bytes) -> str:
+def _quote_name(name: bytes) -> str:
     text = os.fsdecode(name)
     return repr(text if len(text) <= SHOWN_CHARACTERS_MAX else f"...{text[-SHOWN_CHARACTERS_MAX:]}")

@@ -1,12 +1,13 @@
-"""The root of a worker: a folder on one host, which serves one handler and which nobody else cleans.
+"""Manages a worker's root: a folder on one host, which belongs to one handler and which nobody else cleans.
 
-Its host id does what the marker does in a node's root: a folder without that id is not the root.
+The root's host id file has the same purpose as the marker file in a node's root: a folder without that id is refused.
 
-Ordinary users may write there while the worker runs as root. It then trusts only files of its own, and those of the
-folder's owner, who may have run the worker before.
+The worker may run as the superuser while ordinary users can write to the root. It then trusts only files that belong to
+itself or to the folder's owner, who may have run the worker before.
 """
 
 import os
+import stat
 import time
 from contextlib import suppress
 from itertools import chain
@@ -22,92 +23,117 @@ from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import NOT_OURS
 from garbagetruck.cluster.handlers.file.markers import (
     TOUCHED_S_MAX,
-    cluster_at,
-    conflict,
+    find_cluster_conflict,
+    format_overlap_error,
     hosts_above,
     leave_root,
     markers_above,
     marks_below,
-    other_cluster,
-    show_cluster,
+    read_cluster_file,
+    touch_cluster_file,
 )
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
 from garbagetruck.cluster.handlers.file.roots import Markers, mount_points, problem_with
 from garbagetruck.cluster.handlers.file.trash import TRASH
-from garbagetruck.cluster.handlers.file.walk import closing, path_of
+from garbagetruck.cluster.handlers.file.walk import closing, descriptor_path
 
 _FILE_BYTES_MAX = 256
 _POLL_S = 0.2
 LEAVE_S = 2.5
-"""Within this time, another worker of the same cluster touches a root that one has left."""
+"""How long a root stays reserved for its cluster after a worker stops.
+
+Any other running worker of that cluster renews the reservation within this time.
+"""
 RIVALRIES_MAX = 10
-"""For so many checks a worker bears another cluster in its root. That may be the next one at its own endpoints."""
+"""The number of consecutive checks for which a worker tolerates another cluster in its root.
+
+The other cluster may be a replacement at the worker's own endpoints, to which the worker is about to switch.
+"""
 
 
 class HostRoot(Markers):
-    """Methods block, run on any thread, and raise `HostError`. `open` is called first."""
+    """The root folder of a worker. Call `open` before any other method.
+
+    Methods block, may run on any thread, and raise `HostError`.
+    """
 
     ID_NAME = HOST_FILE
 
     def __init__(self, real: str, handler: str) -> None:
-        """`real` has no symbolic links."""
+        """Prepare to use the folder `real`, whose path must contain no symbolic links."""
         super().__init__()
         self.real = real
         self.host = ""
         self._handler = handler
         self._owner = -1
-        """Of the files that this process creates there."""
+        """The user id that owns the files which this process creates in the root."""
         self._served: set[str] = set()
         self._rivalries = 0
         self._mount: Mount | None = None
-        """If the root is a mount point, as under a unit. The mount follows its folder when that is moved away."""
+        """The mount at the root's path if the root is a mount point, as it is in a systemd unit, and otherwise None.
+
+        Such a mount follows its source folder when that folder is moved, so `verify` checks for a move.
+        """
 
     def open(self, label: str = "") -> None:
-        """Check the folder, and read or draw its host id. `label`: as for `ensure_host_id`."""
+        """Check that the folder can be a worker's root, and read or generate its host id.
+
+        `label` is passed to `ensure_host_id`, and becomes the start of a newly generated id.
+        """
         if self.real == "/":
             raise HostError("the root is /; name a folder below that")
         if problem := problem_with(self.real):
             raise HostError(problem)
         try:
             with pinned(self.real) as folder, closing(os.open(folder, O_PATH)) as descriptor:
-                self._owner = os.geteuid() if (owner := owner_of_new_files(descriptor)) is None else owner
+                owner = owner_of_new_files(descriptor)
+                self._owner = os.geteuid() if owner is None else owner
                 self.owners = (0, self._owner, folder.stat().st_uid) if is_root() else ()
-                has_id, is_bound = self._read(folder, HOST_FILE), self._is_bound(folder)
+                has_id = self._read_trusted_file(folder, HOST_FILE)
+                is_bound = self._is_bound(folder)
         except OSError as error:
             raise HostError(f"the root {self.real} cannot be opened: {error.strerror}") from error
         above = str(Path(self.real).parent)
-        # Whoever comes later to this folder, or to one below it, finds the id.
-        marks = chain(hosts_above(above), markers_above(above if has_id and is_bound else self.real))
+        # An established root needs no search at or below it, since any later node or worker there finds its host id.
+        first_searched = above if has_id and is_bound else self.real
+        marks = chain(hosts_above(above), markers_above(first_searched))
         if not is_bound:
             marks = chain(marks, marks_below(self.real, mount_points()))
         if mark := next(marks, None):
-            raise HostError(conflict(self.real, mark))
+            raise HostError(format_overlap_error(self.real, mark))
         self.host = ensure_host_id(self.real, label)
         self._mount = mounts_at(self.real).get(mount_id(Path(self.real)))
 
     def claim(self) -> None:
-        """Bind the root to the handler. Call it once the cluster knows the handler, so that no typo is stored.
+        """Bind the root to this worker's handler, by writing the handler's name to a file in the root.
 
-        Programs of all users read that file, and take its owner for the user who cleans here.
+        Call this only after the cluster has accepted the name, so that a typo is never stored. Programs of all users
+        read the file, and treat its owner as the user who cleans in this root.
         """
         try:
             with pinned(self.real) as folder:
                 file = folder / HANDLER_FILE
                 if not os.path.lexists(file):
                     store_mark(file, self._handler)
-                is_bound, found = self._is_bound(folder), file.lstat()
+                is_bound = self._is_bound(folder)
+                status = file.lstat()
+                is_readable_by_all = status.st_mode & 0o444 == 0o444  # noqa: PLR2004 - permission bits
+                has_safe_mode = is_readable_by_all and not status.st_mode & stat.S_IWOTH
                 try:
-                    if not is_bound or found.st_uid != self._owner or found.st_mode & 0o446 != 0o444:  # noqa: PLR2004
+                    if not is_bound or status.st_uid != self._owner or not has_safe_mode:
                         store_mark(file, self._handler, replace=True)
-                except OSError:  # a full disk must still be cleaned
+                except OSError:  # Use the existing file if possible, so that the worker can start on a full disk.
                     if not (is_bound and os.access(file, os.W_OK)):
                         raise
         except OSError as error:
             raise HostError(f"{self.real}/{HANDLER_FILE}: {error.strerror}; let this user write to it") from error
 
     def _is_bound(self, folder: Path) -> bool:
-        """Whether the root is bound to a handler. Raises if that is another one."""
-        if (served := self._read(folder, HANDLER_FILE)) not in {"", self._handler}:
+        """Return True if the root is bound to this worker's handler. Raises `HostError` if it is bound to a different
+        one.
+        """
+        served = self._read_trusted_file(folder, HANDLER_FILE)
+        if served not in {"", self._handler}:
             raise HostError(
                 f"the root {self.real} serves the handler {served!r}, so one file would have two targets; give each "
                 f"handler its own folder, or, if {served!r} has no resources here any more, remove "
@@ -115,7 +141,7 @@ class HostRoot(Markers):
             )
         return bool(served)
 
-    def _read(self, folder: Path, name: str) -> str:
+    def _read_trusted_file(self, folder: Path, name: str) -> str:
         try:
             with closing(open_mark(folder / name, os.O_RDONLY, self.owners)) as file:
                 return os.read(file, _FILE_BYTES_MAX).decode(errors="replace").strip()
@@ -125,22 +151,31 @@ class HostRoot(Markers):
             raise HostError(f"{self.real}/{name} cannot be used: {error.strerror}; {NOT_OURS}") from error
 
     def make_trash(self) -> None:
-        """Otherwise any user could take its name first. The first cleanup reports a problem."""
+        """Create the trash folder now, so that no other user can take its name first.
+
+        Errors are ignored here, because the first cleanup reports them.
+        """
         with suppress(OSError), pinned(self.real) as folder:
             (folder / TRASH).mkdir(0o700)
 
     def enter(self, cluster_id: str) -> None:
-        """Begin to work for a cluster. It first outwaits the last touch of another cluster's worker."""
+        """Start using the root for a cluster.
+
+        If another cluster has used the root recently, wait up to `TOUCHED_S_MAX` for its reservation to expire.
+        """
         until_s = time.monotonic() + TOUCHED_S_MAX
-        while problem := self._rival_of(cluster_id):
+        while problem := self._check_for_other_cluster(cluster_id):
             if time.monotonic() > until_s:
                 raise HostError(problem)
             time.sleep(_POLL_S)
         self.stay(cluster_id)
 
     def stay(self, cluster_id: str) -> None:
-        """Show that this cluster cleans here. Call it every second. Raises if another one keeps doing so."""
-        problem = self._rival_of(cluster_id)
+        """Renew this cluster's reservation of the root. Call this every second.
+
+        Raises `HostError` if another cluster keeps using the root.
+        """
+        problem = self._check_for_other_cluster(cluster_id)
         self._rivalries = self._rivalries + 1 if problem else 0
         if problem and self._rivalries > RIVALRIES_MAX:
             raise HostError(problem)
@@ -148,28 +183,36 @@ class HostRoot(Markers):
             self.cluster_id = cluster_id
             self._served.add(cluster_id)
             with suppress(OSError), pinned(self.real) as folder:
-                show_cluster(folder, cluster_id, self.owners)
+                touch_cluster_file(folder, cluster_id, self.owners)
 
     def leave(self) -> None:
+        """Let this cluster's reservation of the root expire after `LEAVE_S`."""
         with suppress(OSError), pinned(self.real) as folder:
             leave_root(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
 
-    def _rival_of(self, cluster_id: str) -> str | None:
-        """The worker's endpoints may lead to a new cluster by now. Its own former ones are no rivals."""
+    def _check_for_other_cluster(self, cluster_id: str) -> str | None:
+        """Return an error message if a different cluster is using this root, and otherwise None.
+
+        Clusters that this worker served earlier are ignored, since its endpoints may lead to a new cluster by now.
+        """
         with suppress(OSError), pinned(self.real) as folder:
-            if cluster_at(folder, self.owners)[0] not in self._served:
-                return other_cluster(self.real, cluster_id, [Path(self.real)], self.owners)
+            recorded_cluster, _ = read_cluster_file(folder, self.owners)
+            if recorded_cluster not in self._served:
+                return find_cluster_conflict(self.real, cluster_id, [Path(self.real)], self.owners)
         return None
 
     def verify(self) -> None:
-        """Raise unless the folder at the root's path still has its host id."""
-        if (first := self._mount) and mounts_at(self.real).get(first.id, first).folder != first.folder:
-            raise HostError(f"the folder that is mounted at {self.real} was moved; start the worker again")
+        """Raise `HostError` unless the folder at the root's path is still in place, and still has its host id."""
+        original = self._mount
+        if original:
+            current = mounts_at(self.real).get(original.id, original)
+            if current.folder != original.folder:
+                raise HostError(f"the folder that is mounted at {self.real} was moved; start the worker again")
         try:
             if host_id(self.real) == self.host:
                 return
         except HostError as error:
-            if error.__cause__ is not None:  # it cannot be read
+            if error.__cause__ is not None:  # The id file could not be read, so report that error.
                 raise
         raise HostError(
             f"the root is another folder now: {self.real} has lost the host id {self.host}; "
@@ -181,8 +224,8 @@ class HostRoot(Markers):
         return self.real
 
     @override
-    def problem(self, real: str, folder: int) -> str | None:
-        if real != self.real or path_of(folder) != real:
+    def find_problem(self, real: str, folder: int) -> str | None:
+        if real != self.real or descriptor_path(folder) != real:
             return f"the root is another folder now: {self.real} leads through a link; start the worker again"
         try:
             self.verify()
@@ -191,8 +234,8 @@ class HostRoot(Markers):
         return None
 
     @override
-    def rival(self, real: str) -> str | None:
-        """`stay` ends the worker instead."""
+    def find_rival_cluster(self, real: str) -> str | None:
+        """Return None, because a worker detects other clusters in `stay`, and exits if it finds one."""
         return None
 
     @override
@@ -200,6 +243,6 @@ class HostRoot(Markers):
         return True
 
     @override
-    def keep(self, real: str, folder: int) -> str:
-        """A worker leaves neither a node's marker nor a second id."""
+    def ensure_marked(self, real: str, folder: int) -> str:
+        """Do nothing and return "". A worker's root has a host id instead of a node's marker file and root id."""
         return ""
