@@ -78,7 +78,7 @@ def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOption
     for key, value in parsed.metadata.items():
         option = f"metadata.{key}"
         if not _KEY.fullmatch(key) or key.endswith("-bin"):
-            remedy = "use small letters, digits, `_`, `.` and `-`, and no name that ends in -bin"
+            remedy = "use lowercase letters, digits, `_`, `.` and `-`, and no name that ends in -bin"
             raise HandlerSettingsError(handler, option, "is not a valid key for text metadata", remedy)
         if key.startswith("grpc-") or key in ("te", "user-agent", "content-type", "host"):
             raise HandlerSettingsError(handler, option, "is set by gRPC itself", "leave it out")

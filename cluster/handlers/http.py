@@ -119,7 +119,7 @@ class HttpOptions(services.ServiceOptions, frozen=True, kw_only=True):
     def host_and_port(self) -> tuple[str, int]:
         """The host and port of the service. `base_url` must already have been validated."""
         parts = urlsplit(self.base_url)
-        assert parts.hostname, "it was checked"
+        assert parts.hostname, "`base_url` was validated, so it has a host"
         return parts.hostname, parts.port or PORTS[parts.scheme]
 
     @property
@@ -139,7 +139,7 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
         refuse_empty_secret(handler, options, *keys)
     _check_base_url(handler, parsed.base_url, parsed.allow_addresses)
     if len(parsed.headers) > HEADERS_MAX:
-        raise HandlerSettingsError(handler, "headers", "are too many", f"name at most {HEADERS_MAX}")
+        raise HandlerSettingsError(handler, "headers", "has too many entries", f"name at most {HEADERS_MAX}")
     seen: set[str] = set()
     for name, value in parsed.headers.items():
         option = f"headers.{name}"
@@ -167,17 +167,19 @@ def _check_base_url(handler: str, base_url: str, allow_addresses: Sequence[str])
     remedy = "write https://host[:port][/path], and credentials as headers"
     parts = services.split_url(handler, "base_url", base_url, remedy)
     if parts.username is not None or parts.password is not None:
-        raise HandlerSettingsError(handler, "base_url", "holds credentials", remedy)
+        raise HandlerSettingsError(handler, "base_url", "contains a user name or password", remedy)
     if parts.query or parts.fragment or base_url.endswith(("?", "#")):
-        raise HandlerSettingsError(handler, "base_url", "holds a query or a fragment", remedy)
+        raise HandlerSettingsError(handler, "base_url", "contains a query or a fragment", remedy)
     # urlsplit drops line breaks and tabs, but other parsers do not.
     if not base_url.isprintable() or " " in base_url:
-        raise HandlerSettingsError(handler, "base_url", "holds spaces or control characters", remedy)
+        raise HandlerSettingsError(handler, "base_url", "contains spaces or control characters", remedy)
     # The path must be canonically encoded, or the signed path would differ from the one that is sent.
     is_canonical = quote(unquote(parts.path), safe=_PLAIN_IN_BASE) == parts.path
     has_dot_segment = any(part in (".", "..") for part in parts.path.split("/"))
     if not is_canonical or has_dot_segment:
-        raise HandlerSettingsError(handler, "base_url", "holds a path that is not plain", remedy)
+        raise HandlerSettingsError(
+            handler, "base_url", "has `.`, `..` or a non-standard URL encoding in its path", remedy
+        )
     services.check_host(handler, "base_url", parts.hostname or "", allow_addresses, remedy)
 
 
@@ -495,7 +497,7 @@ def http_handlers(
             overlaps = base[: len(other)] == other[: len(base)]
             if owner != name and overlaps:
                 problem = f"overlaps the base_url of handlers.{owner}"
-                remedy = "register a service once, or give each its own path: a thing must have one target"
+                remedy = "use one handler for the service, or give the handlers paths that do not overlap"
                 raise HandlerSettingsError(name, "base_url", problem, remedy)
         bases[name] = base
         return HttpHandler(

@@ -54,7 +54,7 @@ class Tally:
     def confirm(self) -> None:
         """Count the `unconfirmed` batch as committed."""
         batch = self.unconfirmed
-        assert batch is not None, "a batch is announced before its commit"
+        assert batch is not None, "`unconfirmed` must be set before a batch is committed"
         self.unconfirmed = None
         if batch.step is not None:
             self.committed[batch.step] += 1

@@ -185,8 +185,8 @@ def host_problem(host: str) -> str | None:
         return None
     last_label = host.rstrip(".").rpartition(".")[2]
     if _NUMBER.fullmatch(last_label):
-        return "is a number that resolvers take for an address; write that address in full, as in 192.0.2.7"
-    return None if _NAME.fullmatch(host) else "is not a plain host name"
+        return "is a number that may be read as an IP address; write that address in full, as in 192.0.2.7"
+    return None if _NAME.fullmatch(host) else "is not a valid host name"
 
 
 def check_host(handler: str, option: str, host: str, allow_addresses: Sequence[str], remedy: str) -> None:
@@ -364,7 +364,7 @@ def path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) 
     segments = trimmed.split("/")
     if any(segment in ("", ".", "..") for segment in segments):
         raise InvalidParametersError(
-            "path", "contains an empty segment, `.` or `..`", "name the path plainly, as in rows/42"
+            "path", "contains an empty segment, `.` or `..`", "write the path without them, as in rows/42"
         )
     if len(path.encode()) > PATH_BYTES_MAX or len(segments) > SEGMENTS_MAX:
         raise InvalidParametersError(
@@ -450,7 +450,7 @@ def _reject_encrypted_key() -> str:
 
 
 def _unusable_file_error(handler: str, name: str, path: str) -> HandlerSettingsError:
-    remedy = "put PEM files there that belong together, the key without a password"
+    remedy = "use valid PEM files, with a key that matches the certificate and has no password"
     return HandlerSettingsError(handler, f"tls.{name}", f"{path} cannot be used", remedy)
 
 

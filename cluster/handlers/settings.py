@@ -131,8 +131,8 @@ def refuse_empty_secret(handler: str, options: Mapping[str, object], *keys: str)
     """
     secret = find_secret(options, *keys)
     if secret is not None and not secret.value:
-        remedy = "fill it, or leave the option out to do without it"
-        raise HandlerSettingsError(handler, ".".join(keys), "its file or variable is empty", remedy)
+        remedy = "put a value there, or remove the option if you do not need it"
+        raise HandlerSettingsError(handler, ".".join(keys), "its file or environment variable is empty", remedy)
 
 
 def store_options(**values: object) -> str:
@@ -146,7 +146,7 @@ def read_options(handler: str, options: Mapping[str, object], into: type[Options
         return msgspec.convert(dict(options), into)
     except msgspec.ValidationError as error:
         match = _PATH.fullmatch(str(error))
-        assert match is not None, "the expression takes any text"
+        assert match is not None, "the pattern matches any text"
         known = ", ".join(each.encode_name for each in msgspec.structs.fields(into))
         raise HandlerSettingsError(
             handler, match["path"] or "", match["problem"], f"its options are {known}: see docs/operations/handlers.md"

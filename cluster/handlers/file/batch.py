@@ -78,7 +78,7 @@ class Batch:
         """
         if not self.folders.is_cached(parents):
             self.unlock()
-        return self.folders.opened(parents)
+        return self.folders.open_folder(parents)
 
     def reset(self) -> None:
         """Release the lock, and close the cached folder."""

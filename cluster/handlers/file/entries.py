@@ -142,7 +142,7 @@ class RootTrash:
         note, parents, name = self._resolve_destination(entry)
         with _as_trash_error(), self._trash.shard(entry.key) as shard, shard.locked():
             if shard.lstat(entry.name) is None:
-                raise TrashError("it has just been purged or restored")
+                raise TrashError("another process has just purged or restored this entry")
             if shard.is_partly_purged(entry.key):
                 raise TrashError("it is partly purged")
             with self._open_parent_folder(parents, note, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
@@ -160,17 +160,17 @@ class RootTrash:
         with _as_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
             was_purged = shard.purge(entry.name) or shard.purge(f"{entry.key}.{PURGING}")
             if not was_purged and shard.lstat(f"{entry.key}.{RESTORED}") is not None:
-                raise TrashError("it has just been restored")
+                raise TrashError("another process has just restored this entry")
 
     def _resolve_destination(self, entry: Entry) -> tuple[Note, list[bytes], bytes]:
         """Validate an entry for a restore, and return its note, the names of its parent folders, and its own name."""
         if entry.note is None:
-            raise TrashError("its note is damaged, so its path is unknown")
+            raise TrashError("this entry's metadata is damaged, so its original path is unknown")
         if entry.is_purging:
             raise TrashError("it is partly purged")
         *parents, name = (each.encode() for each in self.to_relative_path(entry.path).split("/"))
         if len(parents) != len(entry.note.parents):
-            raise TrashError("its note is damaged")
+            raise TrashError("this entry's metadata is damaged")
         refresh_path(Path(self.root.real, entry.path))
         return entry.note, parents, name
 
@@ -191,7 +191,7 @@ class RootTrash:
                         return
                     _create_folder(folder, name, temporary_name, *access)
                 if (below := open_subfolder(folder, name, device)) is None:
-                    raise TrashError(f"{name.decode()!r} on the way is not a folder; move it away, and repeat this")
+                    raise TrashError(f"its parent {name.decode()!r} is not a folder; move that away, and try again")
                 folder = opened.enter_context(closing(below))
             yield folder
 
@@ -246,7 +246,7 @@ def read_shard_entries(shard: Shard) -> Iterator[Entry]:
         if (status := shard.lstat(name)) is None:
             continue
         if note is not None and found["part"] != PURGING and name != trash_entry_name(found["key"], note):
-            note = None  # The note describes a different entry with the same key.
+            note = None  # The note does not match this entry's name, so it cannot be trusted.
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
         if stat.S_ISDIR(status.st_mode):
             yield Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), freed_size(status))
@@ -285,7 +285,7 @@ def _as_trash_error(subject: str = "") -> Iterator[None]:
     except OSError as error:
         remedy = "; free some space, and repeat this" if error.errno in NO_ROOM else ""
         if error.errno == errno.EACCES and is_root():
-            remedy = "; NFS may give root no rights, so run this as the nodes' user, as with `sudo -u garbagetruck`"
+            remedy = "; NFS may deny root access, so run this as the nodes' user, as with `sudo -u garbagetruck`"
         raise TrashError(f"{subject}{error.strerror or error}{remedy}") from error
     except (ForbiddenError, FenceBusyError) as error:
         raise TrashError(f"{subject}{error}") from error

@@ -22,7 +22,7 @@ from garbagetruck.cluster.handlers.file.sizes import BLOCK_BYTES
 from garbagetruck.cluster.handlers.interface import Space
 
 FREE_INODES_MIN = 0.05
-"""The fraction of the inodes that is also kept free whenever a minimum of free space is configured."""
+"""The fraction of the inodes that is also kept free whenever a minimum free space is configured."""
 FALLBACK_SHARE = 0.05
 """The fraction of the disk to keep free if the configured minimum is larger than the whole disk.
 
@@ -46,7 +46,7 @@ class Floor:
 
 
 def parse_floor(written: str) -> Floor | None:
-    """Parse a minimum of free space, such as `20GiB` or `5%`. Returns None if it is empty or zero.
+    """Parse a minimum free space, such as `20GiB` or `5%`. Returns None if it is empty or zero.
 
     Raises `ValueError`, whose message is the remedy.
     """
@@ -64,7 +64,7 @@ def parse_floor(written: str) -> Floor | None:
 
 
 def is_below_floor(space: Space) -> bool:
-    """Return True if a minimum of free space is configured, and the store has too few free bytes or inodes."""
+    """Return True if a minimum free space is configured, and the store has too few free bytes or inodes."""
     lacks_inodes = space.free_inodes < FREE_INODES_MIN * space.total_inodes
     return space.floor_bytes > 0 and (space.free_bytes < space.floor_bytes or lacks_inodes)
 
@@ -78,7 +78,7 @@ class Room:
     def __init__(self, floor: Floor | None) -> None:
         self.free_bytes = self.total_bytes = self.free_inodes = self.total_inodes = self.floor_bytes = 0
         self.problem = ""
-        """Why the configured minimum of free space cannot be applied as written, or "" if it can."""
+        """Why the configured minimum free space cannot be applied as written, or "" if it can."""
         self._floor = floor
         self._largest_bytes = 0
         self._bytes = _Gauge()
@@ -98,10 +98,10 @@ class Room:
         self.problem = ""
         if not self.total_bytes:
             self.floor_bytes = 0
-            self.problem = "the disk does not tell its free space, so no floor keeps it free"
+            self.problem = "the disk does not report its free space, so the minimum free space is not enforced"
         elif self.floor_bytes > self._largest_bytes:
             self.floor_bytes = int(FALLBACK_SHARE * self.total_bytes)
-            self.problem = f"the floor of free space is larger than the disk, so {FALLBACK_SHARE:.0%} applies; lower it"
+            self.problem = f"the minimum free space is larger than the disk, so {FALLBACK_SHARE:.0%} is used; lower it"
         self._bytes.update(self.free_bytes, self.floor_bytes, now_ms)
         self._inodes.update(self.free_inodes, FREE_INODES_MIN * self.total_inodes, now_ms)
 

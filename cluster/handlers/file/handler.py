@@ -160,7 +160,7 @@ class RootTable:
             for path, identity in owned.items():
                 if paths.setdefault(identity, path) != path:
                     problem = f"{path} and {paths[identity]} are the same folder, mounted twice"
-                    raise HandlerSettingsError(handler, "roots", problem, "name one of the two everywhere")
+                    raise HandlerSettingsError(handler, "roots", problem, "use only one of them in all handlers")
         self._identities = entered
 
 
@@ -556,7 +556,7 @@ class FileHandler(BatchHandler):
         state = self._require_usable_root(name)
         if self._ids is not None and state.id != self._ids.get(name, ""):
             raise RootChangedError(f"the root {state.root.configured} has another id now; was another disk mounted?")
-        assert state.identity is not None, "it is usable"
+        assert state.identity is not None, "a usable root has an identity"
         return state.identity
 
     def _resolve_all(self) -> list[Root]:
@@ -686,7 +686,7 @@ def file_handlers(
         try:
             floor = parse_floor(parsed.free_space_min)
         except ValueError as error:
-            raise HandlerSettingsError(name, "free_space_min", "is neither a size nor a share", str(error)) from None
+            raise HandlerSettingsError(name, "free_space_min", "is not a size or a percentage", str(error)) from None
         configured.enter(name, [root.configured for root in roots])
         return FileHandler(
             name, roots, real, options=parsed, trash_ms=trash_ms, markers=shared, run_blocking=run_blocking, floor=floor

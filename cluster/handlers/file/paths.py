@@ -90,7 +90,7 @@ def _split_root(path: str, wanted: str | None, roots: Sequence[Root]) -> tuple[R
     candidates = roots if wanted is None else [root for root in roots if root.name == wanted]
     if not candidates:
         known = ", ".join(root.name for root in roots)
-        raise InvalidParametersError("root", "is not a root of this handler", f"name one of {known}, or none")
+        raise InvalidParametersError("root", "is not a root of this handler", f"name one of {known}, or leave it out")
     if not path.startswith("/"):
         return candidates[0], path
     # Collapse slashes, so that `//srv/files/x` equals `/srv/files/x`. Dot segments are not collapsed, so a path with
@@ -115,7 +115,7 @@ def _normalize_path(relative: str) -> str:
         raise InvalidParametersError("path", "names the root itself", "name something below it")
     for segment in segments:
         if segment == "..":
-            raise InvalidParametersError("path", "contains `..`", "name the path without going up")
+            raise InvalidParametersError("path", "contains `..`", "write the path without `..`")
         if segment.startswith(RESERVED_PREFIX):
             raise InvalidParametersError(
                 "path", f"contains a name that begins with {RESERVED_PREFIX}", "use another name"

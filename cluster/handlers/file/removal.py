@@ -27,7 +27,7 @@ trash too, even if the option has been turned off: a file that an earlier attemp
 file that was restored from it must be kept. A cluster that was restored from a backup repeats cleanups under the same
 key, so a trash entry that describes a different file is moved to another key.
 
-Deleting needs no free space. If a minimum of free space is configured and the trash has no room, steps 4 and 5 run as
+Deleting needs no free space. If a minimum free space is configured and the trash has no room, steps 4 and 5 run as
 without a trash. If there is no room even for the tombstone's name, the target is removed under its original name, and
 only under the lock. Only a writer without a lease can then lose a file, by replacing it between two system calls.
 
@@ -146,7 +146,7 @@ def observe(place: Place, folders: Folders, device: int, *, directories: bool) -
 
     `device` is the root's device number. Raises `ForbiddenError`, `RootChangedError` or `OSError`.
     """
-    parent = folders.opened(place.parents)
+    parent = folders.open_folder(place.parents)
     if parent is None or (status := look(parent, place.name)) is None:
         if folders.fresh:
             return ABSENT
@@ -393,7 +393,7 @@ class Removal:
             table.admit(self.place.target, self.call.fencing_token)
             table.store()
             for depth in reversed(range(len(parents))):
-                above = folders.opened(parents[:depth])
+                above = folders.open_folder(parents[:depth])
                 if above is not None and self.call.may_proceed():
                     with contextlib.suppress(FileNotFoundError):
                         os.rmdir(parents[depth], dir_fd=above)
@@ -588,7 +588,7 @@ class Removal:
     def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> bool:
         """Move the target to the trash, verify that the right file was moved, and return True.
 
-        Returns False if the trash has no room and a minimum of free space is configured, so the caller deletes the
+        Returns False if the trash has no room and a minimum free space is configured, so the caller deletes the
         target instead. A failed move counts as being below that minimum, because the disk's statistics do not show
         quotas, and may look better a moment later.
         """
@@ -626,7 +626,7 @@ class Removal:
         return True
 
     def _advise_on_full_trash(self) -> str:
-        """Return the advice for a trash that has no room while no minimum of free space is configured."""
+        """Return the advice for a trash that has no room while no minimum free space is configured."""
         purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
         free = f"run `{purge}` (or a shorter time)" if self._purger.space.trash_entries else "free some space"
         floor = 'set `free_space_min = "5%"` (for a worker, `--free-space-min 5%`)'

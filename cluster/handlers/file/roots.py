@@ -84,7 +84,7 @@ The kernel shows `positive` as `pos`, and does not show the default, `all`.
 """
 _UNSAFE_OPTIONS = {
     **dict.fromkeys(
-        ("local_lock=all", "local_lock=flock"), "`nolock` or `local_lock`, so its lock stops no other node"
+        ("local_lock=all", "local_lock=flock"), "`nolock` or `local_lock`, so other nodes do not see this node's locks"
     ),
     **dict.fromkeys(("soft", "softerr"), "`soft` or `softerr`, so a deletion may take effect after it has failed"),
     "nocto": "`nocto`, so a node may not see what the others write",
@@ -231,7 +231,7 @@ def read_id(real: str, folder: int) -> str:
             raise
         raise RootChangedError(f"{real}/{ID_FILE} cannot be read; let every user read it") from None
     if found == MOVED:
-        remedy = "mount its new volume there, and restart the node if it keeps its mounts"
+        remedy = "mount the new volume at this path, and restart the node if it does not see new mounts"
         raise RootChangedError(f"{real} is the old copy of a root that was moved; {remedy}")
     if not _ID_FORM.fullmatch(found):
         raise RootChangedError(f"{real}/{ID_FILE} holds no id; remove it, and the nodes write it again")
@@ -368,7 +368,7 @@ def _check_root_fully(real: str, folder: int, markers: Markers, *, with_trash: b
 
 def _check_without_writing(real: str, folder: int, markers: Markers) -> str | None:
     if real == "/":
-        return "a root is a link to /; point it to a folder below that"
+        return "a root is a symbolic link to /; point it to a folder other than /"
     return (
         problem_with(real)
         or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
@@ -385,7 +385,7 @@ def _check_nfs_lookup_cache(real: str, device: int) -> str | None:
     if kind not in ("nfs", "nfs4") or _SAFE_LOOKUPS.intersection(options):
         return None
     return (
-        f"the root {real} is on NFS that caches missing names, so a new file could pass for already gone; "
+        f"the root {real} is on NFS that caches missing names, so a new file could seem to be already gone; "
         f"mount {point} with the option lookupcache=positive"
     )
 
@@ -400,7 +400,7 @@ def mount_warning(real: str) -> str:
     risks = [_UNSAFE_OPTIONS[each] for each in options if each in _UNSAFE_OPTIONS]
     if not risks:
         return ""
-    return f"{point} is mounted with {', and with '.join(risks)}; mount it without that"
+    return f"{point} is mounted with {', and with '.join(risks)}; mount it again without such options"
 
 
 def find_mount(real: str, device: int) -> tuple[str, str, list[str]]:
@@ -409,7 +409,7 @@ def find_mount(real: str, device: int) -> tuple[str, str, list[str]]:
     All three are empty if the mount is unknown.
     """
     device_number = f"{os.major(device)}:{os.minor(device)}"
-    above = [(point, fields) for point, fields in rows(MOUNTS, 4) if _contains(point, real)]
+    above = [(point, fields) for point, fields in rows(MOUNTS, 4) if _is_ancestor_or_same(point, real)]
     if not above:
         return "", "", []
 
@@ -430,7 +430,7 @@ def mount_points() -> frozenset[str]:
 
 def mount_within(directory: str) -> str | None:
     """Return a mount point at or below the real path `directory`, or None if there is none."""
-    return next((point for point in _read_mount_points(MOUNTS, 4) if _contains(directory, point)), None)
+    return next((point for point in _read_mount_points(MOUNTS, 4) if _is_ancestor_or_same(directory, point)), None)
 
 
 def problem_with(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
@@ -452,12 +452,12 @@ def _find_missing_mount(root: str, fstab: str, mounts: str) -> str | None:
     Entries above the root's actual mount are ignored: with a disk at `/mnt/data`, a stale line for `/mnt` is harmless.
     """
     mounted = [*_read_mount_points(mounts, 4)]
-    nearest = max((len(each) for each in mounted if _contains(each, root)), default=0)
-    wanted = (each for each in _read_mount_points(fstab, 1) if each != "/" and _contains(each, root))
+    nearest = max((len(each) for each in mounted if _is_ancestor_or_same(each, root)), default=0)
+    wanted = (each for each in _read_mount_points(fstab, 1) if each != "/" and _is_ancestor_or_same(each, root))
     return next((each for each in wanted if mounted and len(each) > nearest), None)
 
 
-def _contains(point: str, root: str) -> bool:
+def _is_ancestor_or_same(point: str, root: str) -> bool:
     """Return True if the path `root` is equal to or below the path `point`."""
     return point == "/" or f"{root}/".startswith(f"{point}/")
 

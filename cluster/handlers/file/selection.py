@@ -155,7 +155,7 @@ def _strip_scheme(text: str) -> str:
     """Strip the `file:` prefix, so that a target copied from a report works as a path. Rejects a worker's target."""
     if text.startswith("worker:/"):
         path = text.split("/", 3)[-1]
-        raise TrashError(f"{text!r} is a target; on its host, give the path below the root, as in {path!r}")
+        raise TrashError(f"{text!r} is a worker's target; on its host, give the path below the root, as in {path!r}")
     return text.removeprefix("file:") if text.startswith("file:/") else text
 
 

@@ -148,9 +148,9 @@ class Trash:
         """Remove a shard that contains only its lock file, to free two inodes. Errors and busy shards are ignored."""
         with contextlib.suppress(OSError, FenceBusyError):
             with self.shard(name) as shard:
-                if shard.has_only_its_lock():
+                if shard.contains_only_lock_file():
                     with shard.locked():
-                        if shard.has_only_its_lock():
+                        if shard.contains_only_lock_file():
                             os.unlink("lock", dir_fd=shard.descriptor)
             os.rmdir(name, dir_fd=self.descriptor)
 
@@ -251,7 +251,7 @@ class Shard:
                 raise FenceBusyError(f"an empty folder in {TRASH} has just been removed")
             yield
 
-    def has_only_its_lock(self) -> bool:
+    def contains_only_lock_file(self) -> bool:
         with os.scandir(self.descriptor) as entries:
             return [each.name for each in islice(entries, 2)] == ["lock"]
 

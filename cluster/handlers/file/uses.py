@@ -53,7 +53,7 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
         quiet_ms += NFS_DELAY_MS
     if not quiet_ms:
         return
-    parent = batch.folders.opened(place.parents)
+    parent = batch.folders.open_folder(place.parents)
     if parent is None:
         return
     status = look(parent, place.name)
@@ -77,7 +77,7 @@ def require_no_late_writer(
     is_local_disk = is_local(place.root.real, device)
     if is_brief and not is_local_disk:
         raise LongWalkError
-    parent = batch.folders.opened(place.parents)
+    parent = batch.folders.open_folder(place.parents)
     if parent is None:
         return
     status = look(parent, place.name)

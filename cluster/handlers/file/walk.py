@@ -58,13 +58,13 @@ _OPEN_HOW = struct.Struct("=QQQ")
 
 
 @functools.cache
-def _libc() -> ctypes.CDLL:
+def _load_libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
 @functools.cache
 def _renameat2() -> Callable[..., int] | None:
-    call: Callable[..., int] | None = getattr(_libc(), "renameat2", None)
+    call: Callable[..., int] | None = getattr(_load_libc(), "renameat2", None)
     return call
 
 
@@ -111,7 +111,7 @@ def has_openat2() -> bool:
 
 def _openat2(directory: int, name: bytes, flags: int) -> int:
     how = _OPEN_HOW.pack(flags, 0, _RESOLVE_NO_XDEV | _RESOLVE_NO_MAGICLINKS | _RESOLVE_NO_SYMLINKS | _RESOLVE_BENEATH)
-    descriptor: int = _libc().syscall(_SYSCALL_OPENAT2, directory, name, how, len(how))
+    descriptor: int = _load_libc().syscall(_SYSCALL_OPENAT2, directory, name, how, len(how))
     return descriptor
 
 
@@ -252,7 +252,7 @@ class Folders:
         self._descriptor: int | None = None
         self._top: int | None = None
         self.fresh = False
-        """True if the last call of `opened` opened its folder from the disk, and False if it used the cache."""
+        """True if the last call of `open_folder` opened its folder from the disk, and False if it used the cache."""
 
     def __enter__(self) -> Self:
         return self
@@ -264,7 +264,7 @@ class Folders:
         """Return True if the folder that `parents` lead to is the cached one."""
         return self._descriptor is not None and parents == self._parents
 
-    def opened(self, parents: list[bytes]) -> int | None:
+    def open_folder(self, parents: list[bytes]) -> int | None:
         """Return a descriptor of the folder that `parents` lead to from the root, or None if the folder does not exist.
 
         The descriptor is valid until the next call. Raises `RootChangedError`, `ForbiddenError` or `OSError`.
@@ -274,7 +274,7 @@ class Folders:
             self.clear_cache()
             if is_nfs(self._expected[0]):
                 refresh_path(Path(self._root.configured, *map(os.fsdecode, parents)))
-            self._descriptor = _open_folder(self.root(), self._expected[0], parents)
+            self._descriptor = _open_below_root(self.root(), self._expected[0], parents)
             self._parents = parents
         return self._descriptor
 
@@ -313,7 +313,7 @@ def _open_root(root: Root, expected: RootIdentity) -> int:
     return descriptor
 
 
-def _open_folder(root: int, device: int, parents: list[bytes]) -> int | None:
+def _open_below_root(root: int, device: int, parents: list[bytes]) -> int | None:
     """Open the folder that `parents` lead to, or return None if it is missing. With no `parents`, return `root`."""
     if len(parents) > 1 and has_openat2():
         # Try the whole path in one call. The kernel refuses any link or mount point in it, and the loop below then

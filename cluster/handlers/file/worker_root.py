@@ -81,7 +81,7 @@ class HostRoot(Markers):
         `label` is passed to `ensure_host_id`, and becomes the start of a newly generated id.
         """
         if self.real == "/":
-            raise HostError("the root is /; name a folder below that")
+            raise HostError("a worker's root cannot be /; choose another folder")
         if problem := problem_with(self.real):
             raise HostError(problem)
         try:
